@@ -65,7 +65,7 @@ torch: $(STAMP)
 
 # What needs a device: the HBM tier and the transformer on it, and what the first token costs there.
 gpu: $(STAMP)
-	PINFOLD_DEVICE=cuda $(BIN)/python -m pytest tests/test_tier_hbm.py tests/test_transformer.py $(PYTEST_FLAGS)
+	PINFOLD_DEVICE=cuda $(BIN)/python -m pytest tests/backends/test_tier_hbm.py tests/api/test_transformer.py $(PYTEST_FLAGS)
 	PINFOLD_DEVICE=cuda $(BIN)/python -m benchmarks first_token --write docs/performance.md
 
 # Whole engines on a cluster, in an environment of their own: 4 GB and half an hour (docs/engines/README.md).
@@ -113,9 +113,9 @@ mutants-full: $(STAMP)
 mutation: $(STAMP)
 	@$(BIN)/python -m tests.mutation $(MUTATION_FLAGS)
 
-# A bug finder beside the tests: properties of pure functions on symbolic numbers (tests/test_symbolic.py).
+# A bug finder beside the tests: properties of pure functions on symbolic numbers (tests/core/test_symbolic.py).
 find: $(STAMP)
-	$(BIN)/python -m pytest -m nightly tests/test_symbolic.py $(FIND_FLAGS)
+	$(BIN)/python -m pytest -m nightly tests/core/test_symbolic.py $(FIND_FLAGS)
 
 # Ours beside redis, etcd and others, by turns in one run: ten minutes on two idle cores; BENCH_FLAGS="--quick" takes two.
 bench: $(VENV)/.bench

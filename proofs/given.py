@@ -1,7 +1,8 @@
 """What is known before a row: the invariants as a view shows them, what `Known` says of the list, and what the door has checked.
 
 `given` is the precondition of every contract. Of the record and of what is read off it, it may say only what is true of every
-record that the invariants allow: `tests/test_proofs_view.py` compares it with real lists. `asked` is what the callers of
+record that the invariants allow: `tests/verification/test_proofs_view.py` compares it with real lists. `asked` is what the
+callers of
 `ledger.happen` make sure of, event by event.
 """
 

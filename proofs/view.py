@@ -4,7 +4,8 @@ A record has a list of copies of any length. A row sees none of it: it gets the 
 `k` that `ledger.read_off` has read off the list; then `rest` is asked about each other copy `o`. So what is true after a row for
 *every* copy is true if it is true for `c` and for one `o` of which nothing is known but what the invariants and `Known` say
 (`Any`); and where something has to *exist* after a row, it is `c` or one of the copies that `Known` names: the authoritative
-copy `a`, the copy to promote `p`, the target `t` (`Named`). `tests/test_proofs_view.py` checks against real lists and the
+copy `a`, the copy to promote `p`, the target `t` (`Named`). `tests/verification/test_proofs_view.py` checks against real lists
+and the
 real `ledger` that the two views say what the lists say.
 
 Numbers are unbounded. What rows only pass on (spec, node, tier, reason, cause, writer, request) is a constant here; the same

@@ -1,4 +1,4 @@
-# For `promtool test rules` (tests/test_deploy.py): a day on which all goes wrong, and one on which nothing does.
+# For `promtool test rules` (tests/operations/test_deploy.py): a day on which all goes wrong, and one on which nothing does.
 rule_files: [alerts.yml]
 evaluation_interval: 1m
 tests:

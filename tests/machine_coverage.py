@@ -26,14 +26,17 @@ ROOT = Path(__file__).resolve().parent.parent
 PAGE = ROOT / "specs" / "coverage.md"
 
 AREAS: Final[dict[str, tuple[str, ...]]] = {
-    "shapes": ("test_check_walk",),
-    "transcripts": ("test_scenarios",),
-    "directory": ("test_rows", "test_limits", "test_queries", "test_creating", "test_reconcile", "test_adopting",
-        "test_found_by_model", "test_sharding", "test_tenants", "test_purge",
+    "shapes": ("core/directory/test_check_walk",),
+    "transcripts": ("core/test_scenarios",),
+    "directory": ("core/directory/test_rows", "core/directory/test_limits", "core/directory/test_queries",
+        "core/directory/test_creating", "core/directory/test_reconcile", "core/directory/test_adopting",
+        "core/test_found_by_model", "core/test_sharding", "core/directory/test_tenants", "core/directory/test_purge",
     ),
-    "node": ("test_node", "test_node_links", "test_node_reads", "test_guards", "test_copy_jobs", "test_local_moves"),
-    "client": ("test_client", "test_client_get", "test_client_put", "test_client_limits", "test_client_session",
-        "test_client_many",
+    "node": ("core/node/test_node", "core/node/test_node_links", "core/node/test_node_reads", "core/node/test_guards",
+        "core/node/test_copy_jobs", "core/node/test_local_moves"),
+    "client": ("core/client/test_client", "core/client/test_client_get", "core/client/test_client_put",
+        "core/client/test_client_limits", "core/client/test_client_session",
+        "api/test_client_many",
     ),
 }
 """Areas of tests that together reach everything that can be reached, in little time. Other tests reach it too."""
@@ -145,7 +148,8 @@ def page(explored: dict[str, dict[str, str]], tested: dict[str, dict[str, list[s
     lines = [
         "# What is reached, and by whom",
         "",
-        "Made by `python -m tests.machine_coverage` (how: see there). `tests/test_machine_coverage.py` runs the tests that are",
+        "Made by `python -m tests.machine_coverage` (how: see there). "
+        "`tests/verification/test_machine_coverage.py` runs the tests that are",
         "named here and fails if a row, check, reason or event is reached by none and not argued, or is argued and reached.",
         "",
         "*explorer*: in how many fast worlds, and the smallest of them, as of the last `pinfold check --all --json` (complete to",

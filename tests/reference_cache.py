@@ -1,7 +1,7 @@
 """What `pinfold replay` must count: a cache of block groups in a few dozen plain lines, sharing no code with
 pinfold.
 
-Used by tests/test_reference_cache.py, which says how it is known to be right, and by the tests of the replay.
+Used by tests/job/test_reference_cache.py, which says how it is known to be right, and by the tests of the replay.
 """
 
 from __future__ import annotations

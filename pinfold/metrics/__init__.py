@@ -1,6 +1,7 @@
 """What monitoring sees: each metric with its name, and the numbers that it is made of.
 
-The names are an interface: dashboards, alarms and people's own queries rest on them. So `tests/test_metrics.py` holds them, and
+The names are an interface: dashboards, alarms and people's own queries rest on them. So `tests/operations/test_metrics.py` holds
+them, and
 CHANGELOG.md announces a change. They keep the rules of Prometheus: base units, and `_total` for what only grows. What is counted
 where is in `loops/figures.py`. `page.py` serves them.
 """

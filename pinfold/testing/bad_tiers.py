@@ -1,6 +1,6 @@
 """Tiers that are wrong in one way each, and the kit test that was made to find it. A kit that passes one of them is broken.
 
-`BAD_TIERS` is the list; `tests/test_tier_kit.py` proves that each fails its own test and no other.
+`BAD_TIERS` is the list; `tests/backends/test_tier_kit.py` proves that each fails its own test and no other.
 """
 
 from __future__ import annotations

@@ -44,7 +44,7 @@ def write(verdict: Verdict, names: Iterable[str]) -> None:
 def files(chosen: list[Mutant]) -> list[str]:
     """The test files that the killers of these need."""
     points = [death.point for mutant in chosen for death in known().get(mutant.name, [])]
-    return sorted({point.partition("::")[0] for point in points if "::" in point}) or ["tests/test_table.py"]
+    return sorted({point.partition("::")[0] for point in points if "::" in point}) or ["tests/core/directory/test_table.py"]
 
 
 @define

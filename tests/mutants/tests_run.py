@@ -15,10 +15,11 @@ from tests.mutants.deaths import Death, line_of, oracle_of
 from tests.mutants.record import Mutant
 
 FILES: dict[str, tuple[str, ...]] = {
-    "table": ("tests/test_table.py", "tests/test_rows.py"),
-    "transcripts": ("tests/test_scenarios.py",),
+    "table": ("tests/core/directory/test_table.py", "tests/core/directory/test_rows.py"),
+    "transcripts": ("tests/core/test_scenarios.py",),
     "Hypothesis": (
-        "tests/test_directory_walk.py", "tests/test_check_walk.py", "tests/model_based/test_node_model.py",
+        "tests/core/directory/test_directory_walk.py", "tests/core/directory/test_check_walk.py",
+        "tests/model_based/test_node_model.py",
         "tests/model_based/test_client_model.py", "tests/model_based/test_cluster_model.py",
         "tests/model_based/test_store_model.py", "tests/model_based/test_tier_model.py",
     ),
@@ -26,13 +27,20 @@ FILES: dict[str, tuple[str, ...]] = {
 """Where the tests of a check are; those of the casebook and of the kits are told by folder and class, the rest are unit tests."""
 
 ELSEWHERE = (
-    "tests/test_tidy.py", "tests/test_packaging.py", "tests/test_mutants.py", "tests/test_explorer.py",
-    "tests/test_proofs.py", "tests/test_proofs_view.py", "tests/test_spec.py", "tests/test_demo.py", "tests/test_cli.py",
-    "tests/test_embedded_job.py", "tests/test_examples.py", "tests/test_store_kit.py", "tests/test_traces.py",
-    "tests/test_workload.py", "tests/test_cluster_zmq.py", "tests/test_history.py", "tests/test_reference_cache.py",
-    "tests/test_trace.py", "tests/test_report.py", "tests/test_logs.py", "tests/test_explorer_output.py",
-    "tests/test_simulator.py", "tests/test_machine_coverage.py", "tests/test_mutation.py", "tests/test_invariant_page.py",
-    "tests/test_profiles.py", "tests/test_symbolic.py", "tests/test_record.py", "tests/model_based/test_mutants_die.py",
+    "tests/project/test_tidy.py", "tests/project/test_packaging.py", "tests/verification/test_mutants.py",
+    "tests/verification/test_explorer.py",
+    "tests/verification/test_proofs.py", "tests/verification/test_proofs_view.py", "tests/verification/test_spec.py",
+    "tests/job/test_demo.py", "tests/operations/test_cli.py",
+    "tests/job/test_embedded_job.py", "tests/project/test_examples.py", "tests/backends/test_store_kit.py",
+    "tests/job/test_traces.py",
+    "tests/job/test_workload.py", "tests/cluster/test_cluster_zmq.py", "tests/verification/test_history.py",
+    "tests/job/test_reference_cache.py",
+    "tests/job/test_trace.py", "tests/job/test_report.py", "tests/loops/test_logs.py",
+    "tests/verification/test_explorer_output.py",
+    "tests/verification/test_simulator.py", "tests/verification/test_machine_coverage.py", "tests/verification/test_mutation.py",
+    "tests/verification/test_invariant_page.py",
+    "tests/verification/test_profiles.py", "tests/core/test_symbolic.py", "tests/verification/test_record.py",
+    "tests/model_based/test_mutants_die.py",
     "tests/cases/test_mutants_of_cases.py",
 )  # fmt: skip
 """Not points: tests of the other checks themselves, of text and packaging, and those that run a whole cluster for seconds."""

@@ -1,4 +1,4 @@
-// The files of the playground under node: what does pinfold say in WebAssembly? One JSON document; tests/test_play.py compares.
+// The files of the playground under node: what does pinfold say in WebAssembly? One JSON document; tests/project/test_play.py compares.
 import { readFileSync } from "node:fs";
 import { loadPyodide } from "../../build/play/node_modules/pyodide/pyodide.mjs";
 

@@ -1,0 +1,176 @@
+"""Quotas: a tenant makes room among its own groups, and nobody else loses any for it."""
+
+import pytest
+
+import pinfold
+from pinfold.core import commands as c
+from pinfold.core.answers import Created
+from pinfold.core.directory.quotas import quota_of
+from pinfold.core.directory.state import DirectoryConfig
+from pinfold.core.evolve import evolve
+from pinfold.core.ids import CopyId, Reason, State, group_id
+from pinfold.loops.figures import may_see
+from tests.directory_world import BLOCK, N1, N2, OTHER_MANIFEST, STORE, World, entry, id_of, spec_of
+from tests.running import small, until
+
+
+def of(tenant: str, name: str, blocks: int = 1) -> c.Spec:
+    spec = spec_of(name, blocks)
+    key = evolve(spec.key, tenant=tenant)
+    return evolve(spec, key=key, group=group_id(key), block_ids=())
+
+
+def there(world: World, names: str) -> str:
+    return "".join(name for name in names if world.is_in(name, State.LOCAL))
+
+
+def test_a_tenant_at_its_quota_loses_its_own_longest_unused_groups_and_nobody_elses() -> None:
+    world = World(N1, capacity=100, quotas=(("t", 10),), high=900, housekeeping_items=1)
+    other = world.do(c.Create(of("x", "old"), N1))
+    world.sealed(other.copy)
+    world.do(c.Unpin(other.hold))
+    for name in "ABCDEFGHI":
+        world.put(name)
+        world.tick()
+    assert there(world, "ABCDEFGHI") == "ABCDEFGHI", "at the mark is not above it"
+    for name in "ABCD":  # as many as one Tick looks at
+        world.do(c.Unpin(world.pin(name)))
+    world.put("J")
+    assert world.ready.alarm == world.now
+    world.tick()
+    assert there(world, "ABCDEFGHIJ") == "ABCDFGHIJ"
+    assert world.state.groups[of("x", "old").group].state is State.LOCAL
+
+
+def test_what_is_held_stays_and_the_put_is_refused_until_it_is_let_go() -> None:
+    world = World(N1, N2, quotas=(("t", 2),), high=1000)
+    world.put("A")
+    world.put("B")
+    holds = [world.pin(name) for name in "AB"]
+    refusal = world.refused(c.Create(spec_of("C"), N1), "NoSpace")
+    assert (refusal.check, refusal.retry_after_ms) == ("quota", world.config.retry_after_ms)
+    assert "quota of 8192 bytes" in refusal.detail
+    world.tick()
+    assert there(world, "AB") == "AB"
+    assert world.state.counters["room_in_vain"] == 1
+    assert world.ready.alarm != world.now, "nobody looks again and again"
+    assert isinstance(world.do(c.Create(of("x", "C"), N1)), Created)
+    world.do(c.Unpin(holds[1]))
+    world.refused(c.Create(spec_of("C"), N1), "NoSpace")
+    world.tick()
+    assert there(world, "AB") == "A"
+    assert world.state.counters["room_in_vain"] == 1, "who tries again finds some"
+    world.create("C")
+
+
+def test_nothing_goes_for_a_group_that_would_not_have_room_all_the_same() -> None:
+    world = World(N1, quotas=(("t", 4),), high=1000)
+    for name in "ABC":
+        world.put(name)
+    hold = world.pin("A")
+    world.pin("B")
+    world.refused(c.Create(spec_of("D", 3), N1), "NoSpace")
+    world.tick()
+    assert there(world, "ABC") == "ABC"
+    world.do(c.Unpin(hold))
+    world.refused(c.Create(spec_of("D", 3), N1), "NoSpace")
+    world.tick()
+    assert there(world, "ABC") == "B"
+
+
+def test_nobody_loses_a_group_for_one_that_no_node_takes() -> None:
+    world = World(N1, quotas=(("t", 1),), high=1000)
+    world.put("A")
+    world.do(c.Drain(N1))
+    world.refused(c.Create(spec_of("B")), "NoSpace")
+    assert world.state.counters["room_in_vain"] == 1
+    assert not world.state.crowding
+
+
+def test_a_group_above_the_quota_will_never_have_room() -> None:
+    world = World(N1, quotas=(("*", 2),))
+    assert world.refused(c.Create(spec_of("A", 3), N1), "TooLarge").check == "quota"
+
+
+def test_a_group_that_is_taken_does_not_have_to_go_for_itself() -> None:
+    world = World(N1, quotas=(("t", 10),), high=900)
+    assert world.refused(c.Create(spec_of("A", 10), N1), "TooLarge").check == "quota"
+    world.put("B", blocks=9)
+    world.advance(5_000)
+    assert world.is_in("B", State.LOCAL, blocks=9)
+
+
+def test_copies_count_once_and_what_goes_counts_no_more() -> None:
+    world = World(N1, N2, quotas=(("t", 3),), high=1000)
+    copy = world.put("A")
+    world.put("B")
+    world.replica("A")
+    assert world.state.taken == {"t": 2}
+    world.do(c.Evict(id_of("B")))
+    assert world.state.taken == {"t": 1}, "before its bytes are gone: they have room of their own"
+    world.lost(copy, Reason.LOST)
+    assert world.state.taken == {"t": 1}
+    world.restart()
+    assert (world.state.taken, list(world.state.queues)) == ({"t": 1}, ["t"])
+
+
+@pytest.mark.parametrize(("tenant", "slots"), [("a", 5), ("b", 7), ("c", 7)])
+def test_a_quota_of_ones_own_counts_before_that_of_all_others(tenant: str, slots: int) -> None:
+    assert quota_of(DirectoryConfig(quotas=(("*", 7), ("a", 5))), tenant) == slots
+    assert quota_of(DirectoryConfig(quotas=(("a", 5),)), "c") == 0
+
+
+
+
+def test_many_tenants_above_their_mark_have_their_turn_one_after_the_other() -> None:
+    world = World(N1, quotas=(("*", 2),), high=500, low=400)
+    for tenant in "abcdef":
+        for name in "AB":
+            created = world.do(c.Create(of(tenant, name), N1))
+            world.sealed(created.copy)
+            world.do(c.Unpin(created.hold))
+    assert set(world.state.crowding) == set("abcdef")
+    world.tick()
+    assert set(world.state.crowding) == set("ef")
+    assert world.ready.alarm == world.now
+    world.tick()
+    assert world.state.taken == dict.fromkeys("abcdef", 1)
+
+
+def test_a_newer_content_that_a_restore_finds_counts_with_its_own_size() -> None:
+    world = World(N1, stores=100, quotas=(("t", 50),))
+    world.put("A")
+    world.moved("A", STORE)
+    backup = world.store.load()
+    newer = CopyId(0, world.state.meta.revision + 1, 0)
+    world.restore(backup)
+    assert world.state.taken == {"t": 1}
+    world.register(N1, boot="b2", ready=False)
+    told = evolve(entry(newer, manifest=OTHER_MANIFEST, slots=3), spec=evolve(spec_of("A"), sizes=(3 * BLOCK,)))
+    world.inventory(N1, [told])
+    assert world.state.taken == {"t": 3}
+    world.do(c.Evict(id_of("A")))
+    assert world.state.taken == {}
+
+
+def test_no_tenant_hears_how_much_another_has() -> None:
+    names = ["process.tenant_used.a.b", "process.tenant_used.c", "process.groups"]
+    assert [name for name in names if may_see(name, "a.b/")] == [names[0], names[2]]
+    assert [name for name in names if may_see(name, "")] == names
+
+
+@pytest.mark.processes
+def test_who_puts_too_much_loses_only_his_own_and_status_tells() -> None:
+    def key(tenant: str, number: int) -> pinfold.Key:
+        return pinfold.Key(tenant, "m", "r", pinfold.Layout(), str(number), 1)
+
+    with small("n1", directory__quotas="greedy=64KiB") as cluster, pinfold.connect(cluster.endpoint) as cache:
+        for number in range(8):
+            cache.put_cache(key("modest", number), [b"m" * 4_096])
+        for number in range(100):
+            cache.put_cache(key("greedy", number), [b"g" * 4_096])
+        routes = cache.locate([key("greedy", number) for number in range(100)], prefix=False).routes
+        assert 8 <= len(routes) <= 16
+        assert cache.get_cache(key("greedy", 99)).data
+        assert len(cache.locate([key("modest", number) for number in range(8)]).routes) == 8
+        until(lambda: dict(cache.status().counters)["process.tenant_room.greedy"] == 65_536, "status tells")

@@ -1,0 +1,79 @@
+"""The examples do what they say."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from pinfold.backends.memory import MemoryStore
+from pinfold.backends.ssd import disk_of_a_node
+from pinfold.core.directory.policies import POLICIES, lru
+from pinfold.core.directory.state import RECORD_TYPES
+from pinfold.core.events import Tick
+from pinfold.core.ids import Key, Layout
+
+ROOT = Path(__file__).resolve().parents[2]
+
+
+def test_embedding_example_ends_with_every_invariant_holding() -> None:
+    ran = subprocess.run([sys.executable, "examples/embed.py"], cwd=ROOT, capture_output=True, text=True, timeout=60, check=False)
+    assert ran.returncode == 0, ran.stderr
+    assert ran.stdout.splitlines()[-1] == "1 group in the store, 0 holds: every invariant holds"
+    assert "evict: Pinned" in ran.stdout
+
+
+def test_the_readmes_cache_has_at_its_second_run_what_the_first_has_computed(tmp_path: Path) -> None:
+    pytest.importorskip("torch", reason="it keeps tensors, and there is no torch: make torch")
+    text = (ROOT / "README.md").read_text(encoding="utf-8")
+    program = "import hashlib" + text.partition("```python\nimport hashlib")[2].partition("```")[0].replace("4GiB", "64MiB")
+    told = program.replace("    kv = compute(", "    print('computes'); kv = compute(")
+    outputs = [
+        subprocess.run([sys.executable, "-c", told], cwd=tmp_path, env={**os.environ, "PYTHONPATH": str(ROOT)}, check=True,
+                       capture_output=True, text=True, timeout=120).stdout
+        for _ in range(2)
+    ]  # fmt: skip
+    assert outputs == ["computes\n", ""]
+
+
+class Turns:
+    """A wire on which one Tick arrives, and the flag that ends the loop then."""
+
+    def __init__(self) -> None:
+        self.left = 1
+
+    def __bool__(self) -> bool:
+        self.left -= 1
+        return self.left >= 0
+
+    def receive(self) -> list[Tick]:
+        return [Tick()]
+
+
+def test_the_readmes_engine_begins_with_an_empty_store_and_goes_on_with_what_it_has() -> None:
+    text = (ROOT / "README.md").read_text(encoding="utf-8")
+    program = text.partition("## Embedding the core")[2].partition("```python\n")[2].partition("```")[0]
+    store = MemoryStore(RECORD_TYPES)
+    for term in (1, 2):
+        store.reopen()
+        turns = Turns()
+        names: dict[str, Any] = {"my_store": store, "my_wire": turns, "serving": turns, "now": lambda: 1_000}
+        exec(program, names)  # noqa: S102  it is our own page
+        assert store.term == store.load()["meta"]["meta"].term == term
+
+
+def test_the_page_on_backends_says_how_they_are_handed_in(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setitem(POLICIES, "largest", lru)  # so that the page's is gone afterwards
+    text = (ROOT / "docs" / "backends.md").read_text(encoding="utf-8")
+    programs = [part.partition("```")[0] for part in text.split("```python\n")[1:]]
+    names: dict[str, Any] = {"MyStore": MemoryStore, "MyTier": disk_of_a_node}
+    exec("\n".join(programs).replace(".run()", "").replace("GiB", "MiB"), names)  # noqa: S102  it is our own page
+    assert names["directory"]()._open_store().load()["meta"] == {}
+    assert names["node"]()._open_disk(tmp_path / "disk").copies() == ()
+    with names["cache"] as cache:
+        assert cache.put_cache(Key("t", "m", "1", Layout(), "p", 1), [b"bytes"]).created

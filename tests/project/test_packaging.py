@@ -1,0 +1,171 @@
+"""What is built from the tree is what is in the tree, and its bare installation needs attrs alone."""
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tarfile
+import tomllib
+import zipfile
+from pathlib import Path
+
+import attr
+import attrs
+import pytest
+
+import pinfold
+from pinfold.cli import EXTRAS
+
+ROOT = Path(__file__).resolve().parents[2]
+PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
+LINKS = {path.name: os.readlink(path) for path in (ROOT / "pinfold").iterdir() if path.is_symlink()}
+
+
+def modules() -> set[str]:
+    """Each module of each package, as the path it has once it is installed."""
+    linked = {f"pinfold/{path.relative_to(ROOT).as_posix()}" for name in LINKS for path in (ROOT / name).rglob("*.py")}
+    return linked | {path.relative_to(ROOT).as_posix() for path in (ROOT / "pinfold").rglob("*.py") if path.resolve() == path}
+
+
+def build(hook: str, source: Path, out: Path) -> Path:
+    """Run one build hook of setuptools in `source`, without a network, and return the file that it made."""
+    out.mkdir()
+    call = f"from setuptools.build_meta import {hook} as hook; hook({str(out)!r})"
+    run = subprocess.run([sys.executable, "-c", call], cwd=source, capture_output=True, text=True, timeout=120, check=False)
+    assert run.returncode == 0, run.stdout + run.stderr
+    (made,) = out.iterdir()
+    return made
+
+
+@pytest.fixture(scope="module")
+def sdist(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """What is in the sdist of a clean copy of the tree."""
+    tmp = tmp_path_factory.mktemp("packaging")
+    tree = tmp / "tree"
+    tree.mkdir()
+    for file in ("pyproject.toml", "README.md", "LICENSE", "MANIFEST.in"):
+        shutil.copy(ROOT / file, tree)
+    (tree / "tests").mkdir()
+    shutil.copy(__file__, tree / "tests")  # setuptools would take it, without what it needs
+    for folder in ("pinfold", "specs", *LINKS):
+        if folder != "worlds":
+            shutil.copytree(ROOT / folder, tree / folder, symlinks=True, ignore=shutil.ignore_patterns("__pycache__"))
+    with tarfile.open(build("build_sdist", tree, tmp / "sdist")) as archive:
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # absent before Python 3.11.4
+        archive.extractall(tmp / "unpacked")
+    (unpacked,) = (tmp / "unpacked").iterdir()
+    return unpacked
+
+
+@pytest.fixture(scope="module")
+def wheel(sdist: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The wheel that is made from the sdist: the way that most users get it."""
+    return build("build_wheel", sdist, tmp_path_factory.mktemp("packaging") / "wheel")
+
+
+def test_the_links_are_the_top_level_packages_and_the_worlds() -> None:
+    folders = {path.parent.name for path in ROOT.glob("*/__init__.py")} - {"pinfold"}
+    assert {folder: f"../{folder}" for folder in folders} | {"worlds": "../specs/worlds"} == LINKS
+
+
+def test_pyright_looks_behind_each_link() -> None:
+    packages = sorted(f"pinfold/{name}" for name in LINKS if name != "worlds")
+    assert sorted(PYPROJECT["tool"]["pyright"]["include"]) == ["pinfold", *packages]
+
+
+def test_each_folder_of_modules_is_a_package() -> None:
+    folders = {path.rpartition("/")[0] for path in modules()}
+    assert {f"{folder}/__init__.py" for folder in folders} - modules() == set()
+
+
+def test_the_sdist_has_the_packages_and_what_builds_them(sdist: Path) -> None:
+    assert {path.name for path in sdist.iterdir() if path.is_dir()} == {"pinfold", "pinfold.egg-info"}
+
+
+def test_the_wheel_has_each_module_once_and_nothing_else(wheel: Path) -> None:
+    with zipfile.ZipFile(wheel) as archive:
+        names = [name for name in archive.namelist() if ".dist-info/" not in name]
+    worlds = {f"pinfold/worlds/{path.name}" for path in (ROOT / "specs/worlds").iterdir()}
+    assert sorted(names) == sorted(modules() | worlds | {"pinfold/py.typed"})
+
+
+def test_the_wheel_checks_its_worlds(wheel: Path, tmp_path: Path) -> None:
+    with zipfile.ZipFile(wheel) as archive:
+        archive.extractall(tmp_path)
+    run = subprocess.run(
+        [sys.executable, "-m", "pinfold", "check", "--world", "held_group", "--json"],
+        cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False,
+    )  # fmt: skip
+    assert run.returncode == 0, run.stderr
+
+
+def test_the_core_of_the_wheel_imports_with_attrs_and_nothing_else(wheel: Path, tmp_path: Path) -> None:
+    with zipfile.ZipFile(wheel) as archive:
+        archive.extractall(tmp_path)
+    for package in (attr, attrs):
+        (tmp_path / package.__name__).symlink_to(Path(package.__file__).parent)
+    core = sorted(path for path in modules() if path.startswith("pinfold/core/"))
+    names = [path.removesuffix(".py").removesuffix("/__init__").replace("/", ".") for path in core]
+    code = "import sys\nsys.path.append(sys.argv[1])\nfor name in sys.argv[2:]: __import__(name)"
+    run = subprocess.run(
+        [sys.executable, "-I", "-S", "-c", code, str(tmp_path), *names],
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
+    assert run.returncode == 0, run.stderr
+
+
+def python(*arguments: str, **environment: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(
+        [sys.executable, *arguments], capture_output=True, text=True, timeout=60, cwd=ROOT, check=False,
+        env=os.environ | environment,
+    )  # fmt: skip
+
+
+@pytest.mark.parametrize("library", ["click", "zmq", "lmdb", "msgspec", "numpy"])
+def test_a_missing_library_is_one_sentence_that_names_the_extra(library: str, tmp_path: Path) -> None:
+    command = "node" if library == "numpy" else "directory"
+    script = (
+        f"import sys; sys.modules[{library!r}] = None\n"
+        f"from pinfold.cli import main\nsys.exit(main([{command!r}, '--data', {str(tmp_path)!r}, '--bind', 'tcp://127.0.0.1:0']))"
+    )
+    ended = python("-c", script)
+    assert ended.returncode == 2
+    assert "pip install 'pinfold[server]'" in ended.stderr
+    assert library in ended.stderr
+    assert ended.stderr.count("\n") == 1
+    assert ended.stdout == ""
+
+
+@pytest.mark.parametrize(
+    ("command", "code", "said"), [("--help", 0, "  doctor "), ("config show", 0, "[node]"), ("doctor", 1, "fail  lmdb")]
+)
+def test_help_settings_and_doctor_need_click_alone(command: str, code: int, said: str) -> None:
+    script = (
+        f"import sys; sys.modules.update(dict.fromkeys({[*EXTRAS][1:]}))\n"
+        f"from pinfold.cli import main\nsys.exit(main({command.split()}))"
+    )
+    ended = python("-c", script)
+    assert (ended.returncode, ended.stderr) == (code, "")
+    assert said in ended.stdout
+
+
+def test_the_version_is_said_once() -> None:
+    assert pinfold.__version__ == PYPROJECT["project"]["version"]
+
+
+def test_each_extra_is_in_all_but_for_the_peers_and_in_the_readme() -> None:
+    extras = PYPROJECT["project"]["optional-dependencies"]
+
+    def reach(name: str) -> set[str]:
+        inner = {part for line in extras[name] for found in re.findall(r"^pinfold\[(.+)]$", line) for part in found.split(",")}
+        return {name}.union(*map(reach, inner))
+
+    # Clients of other stores are for `make bench` alone, the site's tools for `make docs`, and a torch for CUDA has gigabytes.
+    assert reach("all") == set(extras) - {"bench", "docs", "torch"}
+    rows = set(re.findall(r"^\| `(\w+)` \|", (ROOT / "README.md").read_text(), re.MULTILINE))
+    assert rows == set(extras) - {"all"}

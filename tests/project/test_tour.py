@@ -1,0 +1,28 @@
+"""The tour can be typed along: its code runs, and says what the page says it does."""
+
+from __future__ import annotations
+
+import io
+import re
+from contextlib import redirect_stdout
+from pathlib import Path
+
+TOUR = (Path(__file__).resolve().parents[2] / "docs" / "tour.md").read_text(encoding="utf-8")
+
+
+def said(code: str) -> list[str]:
+    heard = io.StringIO()
+    with redirect_stdout(heard):
+        exec(compile(code, "docs/tour.md", "exec"), {"__name__": "tour"})  # noqa: S102  the page's own code
+    return heard.getvalue().splitlines()
+
+
+def test_the_code_of_the_tour_says_what_the_tour_says() -> None:
+    toy, real = re.findall(r"^```python\n(.*?)^```", TOUR, re.DOTALL | re.MULTILINE)
+    assert said(toy) == ["24 orders, nothing wrong"]
+    hole = re.sub(r"    elif group\.pins:.*\n        return group, .*\n", "", toy)
+    assert said(hole)[0].startswith("moved under a reader: ")
+    sessions, opened, refusal = said(real)
+    assert sessions == "sessions"
+    assert opened.startswith("SessionOpened(session=1, ")
+    assert refusal == "NoSpace; no node takes new groups now: `pinfold status` has them; row EVICTED/CREATE; check has_room"
