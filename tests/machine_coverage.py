@@ -148,8 +148,8 @@ def page(explored: dict[str, dict[str, str]], tested: dict[str, dict[str, list[s
     lines = [
         "# What is reached, and by whom",
         "",
-        "Made by `python -m tests.machine_coverage` (how: see there). "
-        "`tests/verification/test_machine_coverage.py` runs the tests that are",
+        ("Made by `python -m tests.machine_coverage` (how: see there). "
+        "`tests/verification/test_machine_coverage.py` runs the tests that are"),
         "named here and fails if a row, check, reason or event is reached by none and not argued, or is argued and reached.",
         "",
         "*explorer*: in how many fast worlds, and the smallest of them, as of the last `pinfold check --all --json` (complete to",

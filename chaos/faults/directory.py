@@ -11,6 +11,7 @@ from ...core.directory import (
     Directory,
     adopting,
     capacity,
+    eviction,
     holds,
     housekeeping,
     indexes,
@@ -192,7 +193,7 @@ def freeing_takes_no_room(p: Planting) -> None:
 
 def quotas_ignore_holds(p: Planting) -> None:
     p.says_yes(rows.unpinned)
-    p.function(capacity._may_go, lambda state, group, copies: True)
+    p.function(eviction._may_go, lambda state, group, copies: True)
 
 
 # ---- exactly once, durable, in order -------------------------------------------------------------------------

@@ -17,6 +17,7 @@ from ..reports import Condition, InventoryEntry, StoreScanned
 from . import capacity, creating, moving, purging
 from .ledger import NO_COPIES, read_off
 from .state import OWN, Copy, DirectoryState, Group, Link
+from .state import is_awaited as is_awaited
 from .table import READABLE, On
 from .turn import Turn
 
@@ -24,12 +25,6 @@ ASKED_MAX: Final = 16_384
 """Copies that a node is asked about at once. Each answer is a whole inventory, so that fewer questions cost less."""
 
 NEVER: Final = Link()
-
-
-def is_awaited(state: DirectoryState, place: NodeName) -> bool:
-    """Has `place` not yet told all that it has, since the last restore?"""
-    last = state.restored.get(OWN)
-    return last is not None and state.restored.get(place) != last
 
 
 def last_change(state: DirectoryState, node: NodeName) -> int:

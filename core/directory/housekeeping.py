@@ -9,7 +9,7 @@ from __future__ import annotations
 from itertools import chain, islice
 
 from ..ids import Cause, CopyId, GroupId, NodeName, Reason, Role, State
-from . import capacity, holds, ledger, membership, moving, purging, queries, reconcile, sessions
+from . import capacity, eviction, holds, ledger, membership, moving, purging, queries, reconcile, sessions
 from .indexes import stays
 from .ledger import copy_in, happen, read_off
 from .rows import NOWHERE, is_readable
@@ -42,7 +42,7 @@ def tick(turn: Turn) -> None:
     _timed_copies(turn)
     purging.go_on(turn, repairs)
     _ending(turn)
-    capacity.make_room(turn)
+    eviction.make_room(turn)
     for node in [node for node in state.nodes.values() if node.draining]:
         _drain(turn, node)
     if repairs:

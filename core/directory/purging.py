@@ -19,11 +19,11 @@ from ..commands import Purge
 from ..errors import Refusal
 from ..evolve import evolve
 from ..ids import GroupId, Key, NodeName, Reason
-from . import adopting, moving
+from . import moving
 from .indexes import ids_after
 from .ledger import NO_COPIES, happen, read_off
 from .rows import NOWHERE
-from .state import OWN, DirectoryState, Group, Node, Purged
+from .state import OWN, DirectoryState, Group, Node, Purged, is_awaited
 from .table import On
 from .turn import Turn
 
@@ -149,7 +149,7 @@ def _is_tidy(turn: Turn, store: NodeName, since: int) -> bool:
 
 def _awaits(state: DirectoryState) -> bool:
     """After a restore: has a node or store yet to tell what it has?"""
-    return any(adopting.is_awaited(state, place) for place in state.marks if place != OWN)
+    return any(is_awaited(state, place) for place in state.marks if place != OWN)
 
 
 def still_going(state: DirectoryState) -> dict[str, tuple[GroupId, bool]]:

@@ -1,7 +1,7 @@
 """Quotas: the most room that the groups of one tenant may have together.
 
 A group counts once, however many copies it has, from its `Create` until it is evicted. A tenant near its quota makes room among
-its own groups, the longest unused first (`capacity.make_room_of`), and nobody else loses any for it.
+its own groups, the longest unused first (`eviction.make_room_of`), and nobody else loses any for it.
 """
 
 from __future__ import annotations

@@ -460,6 +460,12 @@ class DirectoryState:
         return copied
 
 
+def is_awaited(state: DirectoryState, place: NodeName) -> bool:
+    """Has `place` not yet told all that it has, since the last restore?"""
+    last = state.restored.get(OWN)
+    return last is not None and state.restored.get(place) != last
+
+
 _FIELDS: Final[tuple[Attribute[Any], ...]] = fields(DirectoryState)
 _READ: Final = attrgetter(*[one.name for one in _FIELDS])
 _NESTED: Final = tuple(at for at, one in enumerate(_FIELDS) if str(one.type).count("dict[") == 2)

@@ -17,7 +17,7 @@ from ..core.ids import NO_COPY, SLOT_BYTES, CopyId, GroupId, HoldId, NodeName, P
 from ..loops.client import CallFailed
 from ..loops.figures import TENANT
 from ..metrics import DIRECTORY, NODE, Flat
-from ..metrics.sight import Sight, Sights
+from ..metrics.sight import Sight, Sights, standing_of
 from ..metrics.steps import Step, hit_rate, since, slowest, steps
 from ..processes.serving import OPEN, ProcessHost, clock_ms
 from ..settings.units import about_size, about_time
@@ -116,10 +116,6 @@ def _status_lines(report: answers.StatusReport, speed: list[str]) -> list[str]:
 
 def _room(used: int, capacity: int) -> str:
     return f"{about_size(used * SLOT_BYTES)}/{about_size(capacity * SLOT_BYTES)}"
-
-
-def standing_of(alive: bool, ready: bool, draining: bool) -> str:
-    return "lapsed" if not alive else "coming" if not ready else "draining" if draining else "ready"
 
 
 def _node_lines(found: requests.NodeStatus) -> list[str]:

@@ -17,9 +17,8 @@ from textual.widgets import DataTable, Footer, Label, Sparkline
 
 from ..core.errors import PinfoldError
 from ..core.ids import SLOT_BYTES
-from ..metrics.sight import Sight
+from ..metrics.sight import Sight, standing_of
 from ..settings.units import about_size, about_time
-from .look import standing_of
 
 REMEMBERED: Final = 120
 """Looks whose hit rate is shown."""

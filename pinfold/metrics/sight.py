@@ -70,3 +70,7 @@ class Sights:
             sum(pace("moved_bytes").values()), report.nodes, report.holds, report.holders, tuple(gone), slowest(gone),
             pace("refusals", "read_refusals"), report.trouble,
         )  # fmt: skip
+
+
+def standing_of(alive: bool, ready: bool, draining: bool) -> str:
+    return "lapsed" if not alive else "coming" if not ready else "draining" if draining else "ready"

@@ -9,6 +9,7 @@ import sys
 import tomllib
 from collections.abc import Iterator
 from functools import cache
+from graphlib import TopologicalSorter
 from pathlib import Path
 
 import pytest
@@ -165,6 +166,26 @@ def test_imports_follow_the_arrows() -> None:
         and (top(module) != "pinfold" or layer_of(module) not in {layer, *allowed})
     ]
     assert wrong == []
+
+
+def type_checking_lines(path):
+    blocks = [node for node in ast.walk(tree(path)) if isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"]
+    return {line for block in blocks for line in range(block.lineno, block.body[-1].end_lineno + 1)}
+
+
+def test_there_are_no_import_cycles():
+    """Imports inside functions count. Imports for the type checker alone do not."""
+    modules = {
+        f"pinfold/{name(path).removeprefix('pinfold/')}".removesuffix(".py").removesuffix("/__init__").replace("/", "."): path
+        for path in sources(*ARROWS)
+    }
+    graph = {}
+    for module, path in modules.items():
+        skipped = type_checking_lines(path)
+        imported = {each if each in modules else each.rpartition(".")[0] for line, each in imports(path) if line not in skipped}
+        graph[module] = (imported & modules.keys()) - {module}
+    assert "pinfold.core.ids" in graph["pinfold.core.commands"]
+    assert set(TopologicalSorter(graph).static_order()) == set(modules)  # a CycleError names the cycle
 
 
 def machine_of(path: str) -> str:
