@@ -26,96 +26,115 @@ BACKGROUND: CallId = ""
 
 
 class Degradation(IntEnum):
-    """What to do when the directory or a node can't be reached, or nothing can be read."""
+    """Client behavior when the directory or a node is unreachable, or no copy is readable."""
 
     ERROR = 0
-    """Say so."""
+    """Fail the call."""
     RECOMPUTE = 1
-    """Say so, and advise to compute the group again."""
+    """Fail the call and advise recomputing the group."""
     LOCAL_ONLY = 2
-    """Read by cached routes at the near node without asking the directory; change nothing."""
+    """Read from the near node using cached routes, without contacting the directory. Changes are refused."""
     REFUSE = 3
-    """`Degraded`: the caller should turn the request (a long context) away."""
+    """Fail with `Degraded`: the caller should reject the request (for example, a long context)."""
 
 
 @define(frozen=True)
 class ClientConfig:
-    """Every limit and time of the client machine. Times in milliseconds, sizes in bytes."""
+    """Client configuration, in ms and bytes. A field's docstring is the description of its setting."""
 
     client: Peer
-    """This client's wire address, `client/<token>`."""
+    """This client's transport address, `client/<token>`."""
     directories: tuple[Peer, ...]
-    """Addresses of one shard's directory; the next one is tried when one does not answer."""
+    """Addresses of one shard's directory. The next is tried when one does not respond."""
     boot: str
-    """Unique for each life of a client: tokens start with it."""
+    """Unique ID of this client instance, used as the prefix of its session tokens."""
     seed: int = 0
+    """Seed for retry jitter."""
     session_name: str = ""
-    """The name whose holds this client has in common with others; "" for a session of its own."""
+    """Name under which this client shares holds with others. Empty for a private session."""
     join_session: bool = False
-    """Use the name beside the sessions that it has. Else they end: this client has taken their place."""
+    """Join the existing sessions of that name instead of replacing them."""
     lease_ms: int = 10_000
+    """Session lease. The directory releases a client's holds after this long without a keepalive."""
     keep_session: bool = False
-    """Renew the session also while there are neither calls nor holds."""
+    """Keep the session alive even when there are no calls and no holds."""
     near: NodeName = NodeName("")
-    """The node that this client would rather read from, and the one of `LOCAL_ONLY`."""
+    """Name of the preferred node for reads, and the only node used in `local_only` degradation."""
 
     timeout_ms: int = 10_000
-    """For calls that name none."""
+    """Default timeout of a call."""
     attempt_ms: int = 250
-    """How long to wait for the directory's answer before repeating."""
+    """How long to wait for the directory's response before resending a request."""
     node_attempt_ms: int = 1_000
-    """The same for a node, which may have a megabyte to move first."""
+    """How long to wait for a node's response before resending a request."""
     backoff_ms: int = 20
+    """Initial retry delay. Grows exponentially, with jitter."""
     backoff_max_ms: int = 2_000
+    """Longest retry delay."""
     await_slice_ms: int = 1_000
-    """How long one `Await` may wait at the directory: the most that a lost answer costs."""
+    """Duration of one long poll (`Await`) at the directory. Bounds the delay caused by a lost response."""
     reserve_wait_ms: int = 2_000
-    """How long a node may not know a copy that the directory has just created: its order may be slower than our answer."""
+    """How long a write retries at a node that has not yet received the directory's reservation for it."""
     background_ms: int = 60_000
-    """How long a cancel, release or abort that nobody waits for is repeated. Then the session is given up, which ends all
-    its holds by its lease."""
+    """How long a background cancel, release or abort is retried. The client then abandons its session, and lease expiry releases
+    the session's holds."""
 
     calls_max: int = 16_384
+    """Maximum calls in flight."""
     queue_max: int = 16_384
-    """Commands without a number yet. What only gives back may exceed it (rule 13), by at most one for each hold."""
+    """Maximum commands waiting for a sequence number. Releases may exceed it, by at most one per hold."""
     window: int = 32
-    """Unanswered numbers; not more than the directory's window."""
+    """Maximum unacknowledged sequence numbers. Must not exceed `directory.window`."""
     batch_max: int = 256
-    """Commands that share a number when several wait for one; not more than the directory's `batch_items`."""
+    """Maximum queued commands combined into one batch. Must not exceed `directory.batch_items`."""
     batch_blocks_max: int = 4_096
-    """The blocks of all groups that are created under one number: a message has an end."""
+    """Maximum total blocks of the groups created in one batch, which bounds the message size."""
     locate_max: int = 4_096
-    """Groups in one `Locate`; not more than the directory's `locate_groups_max`."""
+    """Maximum groups per lookup request. Must not exceed `directory.locate_groups_max`."""
     holds_max: int = 65_536
+    """Maximum holds (pins and refs) of the client."""
     routes_max: int = 65_536
+    """Maximum entries in the route cache (known group locations)."""
     peers_max: int = 1_024
+    """Maximum peers for which circuit breaker state is kept."""
     aborts_max: int = 256
+    """Maximum background aborts of unfinished writes in flight to nodes."""
     lost_holds_max: int = 4_096
+    """Number of most recently lost holds that are remembered."""
     route_attempts: int = 4
-    """How often a read may find its route stale."""
+    """Maximum attempts of a read whose route turns out to be stale."""
     put_attempts: int = 3
-    """How often a put may start again after its node was lost."""
+    """Maximum attempts of a put whose node fails."""
     node_attempts: int = 3
-    """How often one request to a node is sent."""
+    """Maximum times that one request is sent to a node."""
 
     calls_per_s: int = 0
-    """The client's own rate limit; 0: none. What only gives back is never held up."""
+    """Client-side rate limit in calls per second. 0 disables it. Releases are never limited."""
     calls_burst: int = 100
+    """Burst size of the call rate limit."""
     retries_per_s: int = 200
+    """Retry budget in retries per second."""
     retries_burst: int = 400
+    """Burst size of the retry budget."""
     breaker: BreakerLimits = BreakerLimits()
 
     write_chunk_bytes: int = 1 << 20
+    """Target payload size of one write request to a node."""
     write_window: int = 8
+    """Maximum write requests in flight per put."""
     read_chunk_bytes: int = 1 << 20
+    """Target payload size of one read request to a node."""
     chunk_blocks_max: int = 256
-    """Blocks in one request to a node, however small they are."""
+    """Maximum blocks in one request to a node."""
     read_window: int = 8
+    """Maximum read requests in flight per get."""
     flight_bytes_max: int = 64 << 20
-    """Bytes under way to and from one node, for all calls; the chunk that passes it is the last one."""
+    """Maximum bytes in flight to and from one node, across all calls. May be exceeded by one request."""
     degradation: Degradation = Degradation.ERROR
+    """Behavior when the cluster is unreachable: `error` fails the call, `recompute` also advises recomputing, `local_only` reads
+    from `client.near` using cached routes, and `refuse` fails with `Degraded`."""
     wait_joined: bool = True
-    """A put of a group that somebody else is writing: wait until it is readable, or fail `NotSealed`."""
+    """When another client is writing the same group, a put waits until it is readable. If false, it fails with `NotSealed`."""
 
 
 @define

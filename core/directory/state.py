@@ -485,77 +485,109 @@ class StoreSpec:
 
 @define(frozen=True)
 class DirectoryConfig:
-    """Every limit and duration of a directory, by name. Times in ms of directory time, watermarks in per mille of capacity."""
+    """Directory configuration. Times are in ms of directory time. A field's docstring is the description of its setting."""
 
     stores: tuple[StoreSpec, ...] = ()
     session_lease_ms_min: int = 100
+    """Shortest session lease that a client may request."""
     session_lease_ms_max: int = 600_000
+    """Longest session lease that a client may request."""
     node_lease_ms: int = 3_000
+    """Failure detection timeout: a node that sends no heartbeat for this long is considered unreachable."""
     absent_limit_ms: int = 3_600_000
-    """How long the copies of a node that is away are expected back. Nobody waits: a group that is put again replaces them."""
+    """How long the copies of an unreachable node stay on record. Writing such a group again replaces them without waiting."""
     unreadable_limit_ms: int = 300_000
-    """How long a store may give nothing, before a group that is asked for there in vain is lost, and can be put again."""
+    """How long all reads from a shared store may fail before a group requested from it is declared lost and can be rewritten."""
     node_forget_ms: int = 86_400_000
-    """How long a node may be away and hold nothing before its name is forgotten."""
+    """How long an unreachable node that holds no copies stays registered."""
     grace_ms: int = 500
+    """How long the source copy stays readable after a migration commits."""
     write_ms: int = 30_000
+    """Longest time between creating a group and sealing it. An unfinished write is then aborted."""
     move_ms: int = 30_000
+    """Default and maximum deadline of a migration or replication."""
     max_step_ms: int = 1_000
+    """Largest advance of directory time in one step, so that a stalled directory does not expire every lease."""
     lease_save_ms: int = 1_000
-    """How often directory time is saved while a fixed lease is waited out. A crash loses at most this much, and the time to the
-    next Tick. Each save is a commit of one record."""
+    """Interval for persisting directory time (one record per commit) while leases from before a restart are running out. A crash
+    loses at most this much time, plus one tick."""
     repair_ms: int = 1_000
+    """Interval between repair passes, which resend unconfirmed orders and resume background work."""
     scan_ms: int = 10_000
+    """Interval between scans of each shared store for missing and orphaned objects."""
     backoff_ms: int = 200
+    """Initial delay before a group whose migration failed may migrate again. Doubles with each failure."""
     backoff_ms_max: int = 30_000
+    """Longest delay after a failed migration."""
     retry_after_ms: int = 20
+    """Retry delay suggested to clients in temporary refusals."""
     wait_ms_max: int = 60_000
+    """Longest time that one `Await` request waits at the directory."""
 
     window: int = 1_024
+    """Maximum unacknowledged sequence numbers per session."""
     batch_items: int = 256
+    """Maximum commands in one batch."""
     sessions_max: int = 10_000
+    """Maximum open sessions."""
     client_sessions_max: int = 100
+    """Maximum open sessions per client."""
     session_holds_max: int = 1_000_000
+    """Maximum holds (pins and refs) per session."""
     groups_max: int = 10_000_000
+    """Maximum block groups. Eviction starts when the count reaches the high watermark of this limit."""
     group_blocks_max: int = 4_096
+    """Maximum blocks per group."""
     locate_groups_max: int = 4_096
+    """Maximum groups in one lookup or prefix pin."""
     list_max: int = 1_000
+    """Maximum groups in one page of a listing."""
     list_look_max: int = 5_000
-    """Groups that one page looks at, whatever its filters let through."""
+    """Maximum groups examined for one page of a listing, whether or not they match its filters."""
     waiters_max: int = 10_000
+    """Maximum requests that wait for a group to change state."""
     inventory_parts_max: int = 4_096
+    """Maximum messages in one node inventory."""
     scan_objects_max: int = 1_000_000
+    """Maximum objects in one scan of a shared store."""
     name_chars_max: int = 255
+    """Maximum length of a node name, session name or session token."""
     key_chars_max: int = 8_192
-    """All names of one group's key, request and sequence together."""
+    """Maximum combined length of a group's tenant, model, model revision, prefix and request ID."""
     holds_told_max: int = 10_000
-    """Holds that one `SessionOpened` names; the rest follow at an opening after these have been released."""
+    """Maximum holds listed in one response. A session receives the rest when it reopens after releasing these."""
     lost_told_max: int = 1_000
-    """Lost holds that one `KeptAlive` names; the rest follow when these have been released."""
+    """Maximum lost holds reported per keepalive. The rest follow once these are released."""
     drain_moves_max: int = 32
+    """Maximum concurrent migrations from a draining node."""
     spill_moves_max: int = 32
-    """Relief spills from a node only while fewer moves than this leave it. Other victims wait, or are evicted if a `Create` waits
-    for room. Keep it below the node's `jobs_max`: a node fails jobs beyond that."""
+    """Maximum concurrent migrations from a node that is spilling. Further victims wait, or are evicted if a write is waiting for
+    capacity. Keep it below `node.jobs_max`, because the node fails jobs beyond that."""
     quotas: tuple[tuple[str, int], ...] = ()
-    """The most slots that the groups of a tenant may have together; `*`: of each tenant that is not named."""
+    """Maximum slots per tenant. `*` applies to each tenant that is not listed."""
     purges_max: int = 10_000
-    """Purges that are remembered."""
+    """Maximum purges kept on record."""
     housekeeping_items: int = 64
+    """Batch size of background work (eviction, expiry, reconciliation) per step."""
 
     eviction: str = "lru"
+    """Eviction policy. Only `ttl` uses a group's TTL, and only `cost` uses its priority and recompute cost."""
     placement: str = "least_loaded"
+    """Placement policy, which chooses the node for a new copy."""
     high: int = 950
+    """High watermark, in thousandths of capacity: eviction starts above it."""
     low: int = 850
+    """Low watermark, in thousandths of capacity: eviction stops at it."""
     spill: bool = False
-    """Victims of pressure move to a remote store with room instead of going for good."""
+    """Move eviction victims to a shared store that has free space instead of dropping them."""
     checks: bool = True
-    """Invariants local to a record after every step that touched it."""
+    """Check the invariants of each record after every step that changes it."""
     check_all_every: int = 0
-    """Whole-state invariants every N steps (0: only when asked)."""
+    """Check the invariants of the whole state every N steps. 0 disables the periodic check."""
 
     def __attrs_post_init__(self) -> None:
         """Raises ValueError for what would end a step much later, when room is short."""
         Watermarks(self.high, self.low)
         for name, known in ((self.eviction, POLICIES), (self.placement, PLACEMENTS)):
             if name not in known:
-                raise ValueError(f"there is no policy {name!r}; there are {', '.join(known)}")
+                raise ValueError(f"unknown policy {name!r}: choose one of {', '.join(known)}")

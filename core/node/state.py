@@ -42,7 +42,7 @@ class TierRoom:
 
 @define(frozen=True)
 class NodeConfig:
-    """Who the node is, and every limit that it keeps. Times in ms, room in slots (`ids.SLOT_BYTES`)."""
+    """Node configuration, in ms and slots (`ids.SLOT_BYTES`). A field's docstring is the description of its setting."""
 
     name: NodeName
     address: Peer
@@ -54,57 +54,71 @@ class NodeConfig:
     group_slots: int = 8
     """The largest group, in slots."""
     tenant: str = ""
-    """The only one whose groups come into DRAM, which its clients may then read by themselves; "": those of all."""
+    """The only tenant whose groups enter DRAM, so that its clients may read shared memory. Empty: all tenants."""
     heartbeat_ms: int = 1_000
+    """Interval between heartbeats to the directory."""
     inventory_ms: int = 60_000
+    """Interval between full inventories, which the directory reconciles with its metadata."""
     register_ms: int = 200
-    """First interval between two `Register`; doubles up to `register_ms_max`."""
+    """Initial delay between registration attempts. Doubles with each attempt."""
     register_ms_max: int = 5_000
+    """Longest delay between registration attempts."""
     promote: bool = True
-    """Whether a read from a slow tier may bring the copy to a faster one that stays below its low watermark."""
+    """Promote a copy that is read from a slow tier, if the faster tier stays below its low watermark."""
     local_moves_max: int = 1
-    """Copies that may have two places at once; the old place counts until it is released."""
+    """Maximum concurrent moves between local tiers. A moving copy occupies both tiers until the source is released."""
     move_retry_ms: int = 1_000
+    """Delay after a failed move between local tiers."""
     fetch_chunk: int = 32
+    """Maximum blocks per request when fetching a copy from another node."""
     fetch_bytes: int = 1 << 20
-    """Blocks and bytes per `Read` that a fetch sends; a single block may have more. Others who read there wait that long."""
+    """Maximum size of one fetch request, unless a single block is larger. Larger requests delay the source's other readers."""
     fetches_bytes_max: int = 8 << 20
-    """What may be under way from one source. Further fetches wait until some of it is here."""
+    """Maximum bytes in flight from one source node. Further fetches wait."""
     fetch_timeout_ms: int = 1_000
+    """Timeout of one fetch request."""
     fetch_retry_ms: int = 50
+    """Delay before retrying a fetch request that was refused or could not be delivered."""
     fetch_tries_max: int = 10
-    """Asks in a row without a new block, after which a fetch has failed."""
+    """Consecutive requests without a new block after which a fetch fails."""
     job_ms: int = 30_000
-    """The deadline of a job whose order names none."""
+    """Deadline of a copy job whose order specifies none."""
     release_retry_ms: int = 200
+    """Initial delay before retrying a failed release of storage. Doubles with each attempt."""
     release_retry_ms_max: int = 10_000
+    """Longest delay between attempts to release storage."""
     guard_stuck_ms: int = 30_000
+    """Age at which a guard (a reader's or writer's lock on a copy) is reported as stuck."""
     stuck_max: int = 32
-    """Names per heartbeat."""
+    """Maximum stuck guards reported per heartbeat."""
     inventory_part: int = 512
-    """Entries per message."""
+    """Maximum entries per inventory message."""
     copies_max: int = 1_000_000
+    """Maximum copies on the node."""
     owners: tuple[str, ...] = ("process:", "peer:")
-    """The kinds of owners whose end this node is told of. Others get no guards: theirs would never end."""
+    """Kinds of guard owner whose exit is reported to the node. Others get no guards, which would never be released."""
     guards_max: int = 1_024
+    """Maximum open guards."""
     jobs_max: int = 64
+    """Maximum concurrent copy jobs (transfers from other nodes, and to or from shared stores)."""
     reads_max: int = 256
-    """Reads being served."""
+    """Maximum concurrent read requests."""
     writes_max: int = 256
+    """Maximum concurrent write requests."""
     request_blocks_max: int = 1_024
-    """Blocks in one `Read` or `Write`."""
+    """Maximum blocks in one read or write request."""
     read_back_ms: int = 100
-    """The pause between two copies whose bytes are compared though nobody asks for them."""
+    """Pause between two copies during background checksum verification."""
     scrub_ms: int = 86_400_000
-    """So often all copies in files are read back, so that what rots is found while there may be another; 0: never."""
+    """Interval between scrubs, which verify all file-backed copies to detect corruption early. 0 disables scrubbing."""
     unreadable_limit_ms: int = 300_000
-    """A copy counts as lost if all reads of it, or of its whole tier, have failed for so long: its group can be put again."""
+    """How long all reads of a copy, or of its tier, may fail before the copy is declared lost and can be rewritten."""
     unheard_max: int = 4_096
-    """Facts that a heartbeat repeats. Beyond that the oldest are left to the next inventory."""
+    """Maximum unacknowledged reports repeated in a heartbeat. Older ones are left to the next inventory."""
     reads_told_max: int = 16_384
-    """Copies in one heartbeat that clients have read. Beyond that the longest unused are left out."""
+    """Maximum recently read copies reported per heartbeat. The least recently used are omitted."""
     failed_spills_max: int = 64
-    """Ids of failed spills that are remembered so that a repeated order does not try one again."""
+    """Number of failed spills remembered so that a duplicate order does not retry them."""
 
     @property
     def capacity(self) -> int:
