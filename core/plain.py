@@ -73,6 +73,38 @@ def fields_of(kind: type) -> list[tuple[str, Any]]:
     return [(name, hint) for name, hint in _hints_of(kind) if not _is_payload(hint)]
 
 
+def added(default: T) -> T:
+    """Declare a field that a released message or record gains: `depth: int = added(0)`, after all other fields.
+
+    Data without the field decodes to `default`, trailing defaults are not encoded, and protocol-8 clients never receive it.
+    """
+    return attrs.field(default=default, metadata={"added": True})
+
+
+def added_fields(kind: type) -> dict[str, Any]:
+    """The default of each field declared with `added`, in order."""
+    found = {field.name: field.default for field in attrs.fields(kind) if field.metadata.get("added")}
+    if found and list(found) != [name for name, _ in fields_of(kind)[-len(found) :]]:
+        raise TypeError(f"the added fields of {kind.__name__} must come last")
+    return found
+
+
+def trimmed(packed: tuple[Any, ...], defaults: tuple[Any, ...]) -> tuple[Any, ...]:
+    """`packed` without the trailing items that equal those of `defaults`."""
+    end = len(packed)
+    for default in reversed(defaults):
+        if packed[end - 1] != default:
+            break
+        end -= 1
+    return packed[:end]
+
+
+def packed_defaults(kind: type) -> tuple[Any, ...]:
+    """The plain form of the defaults of the added fields."""
+    hints = dict(fields_of(kind))
+    return tuple([packer(hints[name])(default) for name, default in added_fields(kind).items()])
+
+
 def payload_fields(kind: type) -> list[str]:
     """Names of the fields that carry buffers and travel beside the plain form."""
     return [name for name, hint in _hints_of(kind) if _is_payload(hint)]
@@ -173,7 +205,8 @@ def _pack_class(kind: Any) -> Convert:
     def pack_fields(value: Any) -> Any:
         return tuple([getattr(value, name) if convert is None else convert(getattr(value, name)) for name, convert in names])
 
-    return pack_fields
+    defaults = packed_defaults(kind)
+    return (lambda value: trimmed(pack_fields(value), defaults)) if defaults else pack_fields
 
 
 # ---- unpacking -----------------------------------------------------------------------------------------------
@@ -285,12 +318,13 @@ def _unpack_union(members: list[Any]) -> Convert:
 
 def _unpack_class(kind: Any) -> Convert:
     plan = [(name, unpacker(hint)) for name, hint in fields_of(kind)]
+    required = len(plan) - len(added_fields(kind))
 
     def unpack_class(plain: Any) -> Any:
-        if len(_sequence(plain)) != len(plan):
+        if not required <= len(_sequence(plain)) <= len(plan):
             raise PlainError(f"{kind.__name__}: expected {len(plan)} fields, got {len(plain)}")
         values = {}  # by name: a payload, which is not among them, may stand anywhere
-        for (name, convert), item in zip(plan, plain, strict=True):
+        for (name, convert), item in zip(plan, plain, strict=False):
             try:
                 values[name] = convert(item)
             except PlainError as error:

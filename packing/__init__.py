@@ -12,6 +12,7 @@ made of the names in our own classes: no byte that is read can become a part of 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from enum import Enum
 from functools import cache, lru_cache, reduce
 from operator import or_
 from sys import intern
@@ -39,12 +40,23 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 _decode: Final = msgspec.msgpack.Decoder().decode
 
 
+class Dialect(Enum):
+    """How a packer treats the differences between releases."""
+
+    EXACT = "exact"
+    """Unknown fields are refused: a record that is written back would lose them."""
+    TOLERANT = "tolerant"
+    """Unknown trailing fields, sent by a newer peer, are ignored."""
+    PROTOCOL_8 = "protocol 8"
+    """Added fields are not encoded, and a value with a `for_protocol_8` method is replaced by what that returns."""
+
+
 class Packer:
     """Encodes and decodes values of one type."""
 
-    def __init__(self, kind: Any) -> None:
+    def __init__(self, kind: Any, dialect: Dialect = Dialect.EXACT) -> None:
         self._kind = kind
-        form = _form(kind)
+        form = _form(kind, dialect)
         self._pack = _compiled(form.pack)
         self._make = _compiled(form.make)
         self._decode: Callable[[Any], Any] = msgspec.msgpack.Decoder(form.read).decode
@@ -189,19 +201,30 @@ _ATOMS: Final = {
 
 
 @cache
-def _form(hint: Any) -> _Form:
+def _form(hint: Any, dialect: Dialect) -> _Form:
     hint = plain.base_of(hint)
+    form = _form_of(hint, dialect)
+    if dialect is Dialect.PROTOCOL_8 and any(hasattr(kind, "for_protocol_8") for kind in plain.members_of(hint) or [hint]):
+        return _Form(form.read, lambda function, value: form.pack(function, _called(_downgraded)(function, value)), form.make)
+    return form
+
+
+def _downgraded(value: Any) -> Any:
+    return value.for_protocol_8() if hasattr(value, "for_protocol_8") else value
+
+
+def _form_of(hint: Any, dialect: Dialect) -> _Form:
     members = plain.members_of(hint)
     if members is not None:
-        return _form_of_union(members)
+        return _form_of_union(members, dialect)
     if attrs.has(hint):
-        return _form_of_class(hint, [(name, _form(kind)) for name, kind in fields_of(hint)])
+        return _form_of_class(hint, [(name, _form(kind, dialect)) for name, kind in fields_of(hint)], dialect)
     if plain.is_named_tuple(hint):
-        parts = _form_of_parts([_form(part) for part in get_type_hints(hint).values()], hint)
+        parts = _form_of_parts([_form(part, dialect) for part in get_type_hints(hint).values()], hint)
         return _Form(parts.read, parts.pack, _new(hint, parts.make))
     if get_origin(hint) is tuple:
-        kinds = get_args(hint)
-        return _form_of_many(_form(kinds[0])) if kinds[1:] == (...,) else _form_of_parts([_form(kind) for kind in kinds])
+        forms = [_form(kind, dialect) for kind in get_args(hint) if kind is not ...]
+        return _form_of_many(forms[0]) if ... in get_args(hint) else _form_of_parts(forms)
     return _ATOMS.get(hint) or _Form(hint)
 
 
@@ -239,17 +262,22 @@ def _form_of_parts(parts: Sequence[_Form], kind: type = tuple) -> _Form:
     return _Form(read, lambda function, value: pack(function, function.expect(value, kind)), make)
 
 
-def _form_of_class(kind: type, fields: Sequence[tuple[str, _Form]]) -> _Form:
+def _form_of_class(kind: type, fields: Sequence[tuple[str, _Form]], dialect: Dialect) -> _Form:
     """Of an attrs class. If its constructor checks nothing, the fields are set here: that is quicker. A tuple that is the default
     of its field is there already, and needs no memory again."""
     usual = {field.name: field.default for field in attrs.fields(kind) if isinstance(field.default, tuple) and field.default}
+    defaults = plain.packed_defaults(kind)
+    required = fields[: len(fields) - len(defaults)]
+    encoded = required if dialect is Dialect.PROTOCOL_8 else fields
 
     def pack(function: _Function, value: str) -> str:
         value = function.expect(value, kind)
-        return f"({_listed([form.pack(function, f'{value}.{name}') for name, form in fields])})"
+        packed = f"({_listed([form.pack(function, f'{value}.{name}') for name, form in encoded])})"
+        return packed if len(encoded) == len(required) else f"{function.know(plain.trimmed)}({packed}, {function.know(defaults)})"
 
     def make(function: _Function, value: str) -> str:
-        parts = function.take(value, len(fields))
+        value = function.keep(value)
+        parts = [f"{value}.{name}" for name, _ in fields]
         values = [form.make(function, part) for part, (_, form) in zip(parts, fields, strict=True)]
         for at, (name, form) in enumerate(fields):
             if name in _AGAIN and plain.base_of(form.read) is str:
@@ -268,19 +296,24 @@ def _form_of_class(kind: type, fields: Sequence[tuple[str, _Form]]) -> _Form:
             function.lines.append(f"{made}.__attrs_post_init__()")
         return made
 
-    return _Form(_tuple_of(*[form.read for _, form in fields]), pack, make)
+    declared: list[Any] = [(name, form.read) for name, form in required]
+    for (name, form), default in zip(fields[len(required) :], defaults, strict=True):
+        declared.append((name, form.read, msgspec.msgpack.decode(_encode(default), type=form.read)))
+    exact = dialect is not Dialect.TOLERANT
+    read = msgspec.defstruct(kind.__name__, declared, array_like=True, forbid_unknown_fields=exact, frozen=True, gc=False)
+    return _Form(read, pack, make)
 
 
-def _form_of_union(members: Sequence[Any]) -> _Form:
+def _form_of_union(members: Sequence[Any], dialect: Dialect) -> _Form:
     """Of a class or None, or of one of several classes, each of which the plain form has behind its name."""
     kinds = [kind for kind in members if kind is not NoneType]
     if len(kinds) == 1:
-        one = _form(kinds[0])
+        one = _form(kinds[0], dialect)
         return _Form(one.read | None, _unless_none(one.pack), _unless_none(one.make))
     packs: dict[type, Write] = {}
     makes: dict[type, Write] = {}
     for kind in kinds:
-        form, name = _form(kind), kind.__name__
+        form, name = _form(kind, dialect), kind.__name__
         tagged = msgspec.defstruct(name, [("value", form.read)], tag=name, array_like=True, forbid_unknown_fields=True, gc=False)
         packs[kind] = _named(name, form.pack)
         makes[tagged] = _value_of(form.make)

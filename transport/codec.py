@@ -14,39 +14,47 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Sequence
+from functools import cache
 from typing import Any, Final
 
 from ..core.ids import Peer
 from ..core.plain import PlainError, UnknownClass
-from ..packing import Packer
+from ..packing import Dialect, Packer
 from .base import LIMITS, BadBytes, Buffer, Limits, MisuseError, Oversize, UnknownType, WrongVersion
-from .envelope import FROM_CALLERS, MAGIC, PAYLOAD_FIELDS, PREFIX, VERSION, Envelope
+from .envelope import FROM_CALLERS, MAGIC, PAYLOAD_FIELDS, PREFIX, PREFIXES, VERSION, Envelope
 
 Block = bytes | memoryview
 """A flat one: `len` is its size in bytes."""
 
-_envelopes: Final = Packer(Envelope)
+_envelopes: Final = Packer(Envelope, Dialect.TOLERANT)
 _LENGTH: Final = struct.Struct(">I")
 
 
 # ---- sending -------------------------------------------------------------------------------------------------
 
 
-def encode(message: Any, source: str, *, store: str = "", limits: Limits = LIMITS) -> list[Buffer]:
+@cache
+def _packer(version: int) -> Packer:
+    return _envelopes if version == VERSION else Packer(Envelope, Dialect.PROTOCOL_8)
+
+
+def encode(message: Any, source: str, *, store: str = "", limits: Limits = LIMITS, version: int = VERSION) -> list[Buffer]:
     """The frames of one message. Raises `Oversize` for a limit, `MisuseError` for a value that can't travel."""
-    envelope, payload = compose(message, source, store=store, limits=limits)
-    return [parcel([envelope]), *(blocks[0] if len(blocks) == 1 else b"".join(blocks) for blocks in payload)]
+    envelope, payload = compose(message, source, store=store, limits=limits, version=version)
+    return [parcel([envelope], version), *(blocks[0] if len(blocks) == 1 else b"".join(blocks) for blocks in payload)]
 
 
-def parcel(envelopes: Iterable[bytes]) -> bytes:
+def parcel(envelopes: Iterable[bytes], version: int = VERSION) -> bytes:
     """Envelopes that travel together."""
-    parts = [PREFIX]
+    parts = [PREFIXES[version]]
     for one in envelopes:
         parts += (_LENGTH.pack(len(one)), one)
     return b"".join(parts)
 
 
-def compose(message: Any, source: str, *, store: str, limits: Limits, number: int = 1) -> tuple[bytes, list[list[Block]]]:
+def compose(
+    message: Any, source: str, *, store: str, limits: Limits, number: int = 1, version: int = VERSION
+) -> tuple[bytes, list[list[Block]]]:
     """As `encode`, before a large payload is copied: the envelope, and for each payload frame the blocks that lie in it."""
     kind = type(message)
     name = PAYLOAD_FIELDS.get(kind)
@@ -63,7 +71,8 @@ def compose(message: Any, source: str, *, store: str, limits: Limits, number: in
             envelope.groups = tuple([tuple(map(len, frame)) for frame in payload])
             envelope.number = number
     try:
-        data = (_envelopes.encode_checked if kind in FROM_CALLERS else _envelopes.encode)(envelope)
+        packer = _packer(version)
+        data = (packer.encode_checked if kind in FROM_CALLERS else packer.encode)(envelope)
     except PlainError as error:
         raise MisuseError(f"{kind.__name__} can't be encoded: {error}") from error
     if len(data) > limits.head_bytes_max:
@@ -131,7 +140,7 @@ def open_parcel(frame: Buffer, *, limits: Limits = LIMITS) -> list[memoryview]:
     """The envelopes in a parcel, unopened. Raises `BadBytes`, `Oversize`, `WrongVersion`."""
     view = memoryview(frame)
     start = bytes(view[: len(PREFIX)])
-    if start != PREFIX:
+    if start not in PREFIXES.values():
         raise _no_parcel(start)
     envelopes: list[memoryview] = []
     at = len(PREFIX)
@@ -149,12 +158,17 @@ def open_parcel(frame: Buffer, *, limits: Limits = LIMITS) -> list[memoryview]:
     return envelopes
 
 
+def wrong_version(theirs: int) -> WrongVersion:
+    return WrongVersion(
+        f"the peer uses protocol version {theirs}, this is version {VERSION}: upgrade the older one, servers first"
+    )
+
+
 def _no_parcel(start: bytes) -> BadBytes | WrongVersion:
     if start[: len(MAGIC)] != MAGIC or len(start) < len(PREFIX):
         return BadBytes("not a parcel: it does not begin with the magic")
-    if start[len(MAGIC)] != VERSION:
-        both = f"the peer speaks protocol version {start[len(MAGIC)]}, this is version {VERSION}"
-        return WrongVersion(f"{both}: they need the same pinfold")
+    if start[len(MAGIC)] not in PREFIXES:
+        return wrong_version(start[len(MAGIC)])
     return BadBytes("not a parcel: reserved bits are set")
 
 

@@ -23,11 +23,14 @@ from ..core.events import Message
 from ..core.ids import Peer
 from ..core.plain import payload_fields
 
-VERSION: Final = 8
-"""Of the envelope and of every class in it. Any change of a field's type, of their order or count is a new version."""
+VERSION: Final = 9
+"""Rises only for an incompatible change. Peers of one version ignore trailing fields that they do not know (`plain.added`)."""
+OLDEST_VERSION: Final = 8
+"""Servers answer clients of this version in their own format."""
 
 MAGIC: Final = b"PF"
-PREFIX: Final = MAGIC + bytes((VERSION, 0))
+PREFIXES: Final = {version: MAGIC + bytes((version, 0)) for version in (OLDEST_VERSION, VERSION)}
+PREFIX: Final = PREFIXES[VERSION]
 
 
 # ---- what wires say to each other ----------------------------------------------------------------------------

@@ -18,6 +18,7 @@ from ..core.events import PeerUnreachable
 from ..core.ids import Peer
 from .base import Counters, Limits, MisuseError, Oversize, Problem, WireBusy, WireClosed
 from .codec import compose
+from .envelope import VERSION
 from .queues import Shot, labelled
 
 
@@ -142,17 +143,19 @@ class PolledBase(ABC):
         self._unreachable[Peer(peer)] = None
         self._news = True
 
-    def _pack(self, target: str, message: Any) -> tuple[bytes, list[Shot], int] | None:
+    def _pack(self, target: str, message: Any, version: int = VERSION) -> tuple[bytes, list[Shot], int] | None:
         """A message as its envelope and the frames of a large payload, with its size in bytes. None, and a problem, when it is
         above a limit: a server must not end because somebody asked it for an answer that is too long."""
         number = self._message_number = self._message_number + 1
         try:
-            envelope, payload = compose(message, self.name, store=self.store_id, limits=self.limits, number=number)
+            envelope, payload = compose(
+                message, self.name, store=self.store_id, limits=self.limits, number=number, version=version
+            )
         except Oversize as error:
             self.counters.refused_oversize += 1
             self._note(target, "Oversize", str(error))
             return None
-        frames = labelled(payload, number)
+        frames = labelled(payload, number, version)
         return envelope, frames, sum(map(len, frames), len(envelope))
 
     def _accept(self, size: int) -> None:

@@ -17,7 +17,7 @@ from attrs import define, field
 
 from .base import BadBytes, Counters, Limits, Oversize, is_endpoint
 from .codec import Block, finish, parcel
-from .envelope import VERSION, Envelope
+from .envelope import PREFIXES, VERSION, Envelope
 
 
 @define(eq=False)
@@ -48,23 +48,23 @@ _PART: Final = struct.Struct(">2sBxIQ")
 PART_BYTES: Final = _PART.size
 
 
-def pack_part(index: int, number: int) -> bytes:
-    return _PART.pack(PART_MAGIC, VERSION, index, number)
+def pack_part(index: int, number: int, version: int = VERSION) -> bytes:
+    return _PART.pack(PART_MAGIC, version, index, number)
 
 
 def unpack_part(shot: memoryview) -> tuple[int, int, memoryview] | None:
     """`(index, number, frame)`; None for what has no label. Raises `BadBytes`."""
     if bytes(shot[:2]) != PART_MAGIC:
         return None
-    if len(shot) < PART_BYTES or shot[2] != VERSION:
+    if len(shot) < PART_BYTES or shot[2] not in PREFIXES:
         raise BadBytes("a frame with a label of another kind")
     _, _, index, number = _PART.unpack(shot[:PART_BYTES])
     return index, number, shot[PART_BYTES:]
 
 
-def labelled(payload: list[list[Block]], number: int) -> list[Shot]:
+def labelled(payload: list[list[Block]], number: int, version: int = VERSION) -> list[Shot]:
     """The frames of a large payload."""
-    return [_behind(pack_part(index, number), frame) for index, frame in enumerate(payload, 1)]
+    return [_behind(pack_part(index, number, version), frame) for index, frame in enumerate(payload, 1)]
 
 
 def _behind(label: bytes, frame: list[Block]) -> Shot:
@@ -101,6 +101,8 @@ class Outbox:
         self._envelope_bytes = 0
         self._ended: list[int] = []  # the sizes of the messages that end with them
         self._shots: deque[tuple[Shot, list[int]]] = deque()  # likewise
+        self.version = VERSION
+        """The protocol version of the peer."""
         self.messages = 0
         self.bytes = 0
 
@@ -137,7 +139,7 @@ class Outbox:
 
     def _close_parcel(self) -> None:
         if self._envelopes:
-            self._shots.append((parcel(self._envelopes), self._ended))
+            self._shots.append((parcel(self._envelopes, self.version), self._ended))
             self._envelopes, self._envelope_bytes, self._ended = [], 0, []
 
     def pump(self, send: Callable[[Shot], bool]) -> None:

@@ -42,8 +42,8 @@ from .base import (
     WrongVersion,
     is_endpoint,
 )
-from .codec import encode, open_envelope, open_parcel
-from .envelope import CONTROLS, Control, Envelope, Hello, KeysAsked, KeysTold, Probe, Reject, Welcome
+from .codec import encode, open_envelope, open_parcel, wrong_version
+from .envelope import CONTROLS, MAGIC, VERSION, Control, Envelope, Hello, KeysAsked, KeysTold, Probe, Reject, Welcome
 from .keys import Guests, KeyPair, key_of, without_key
 from .links import Link, LinkState
 from .near import Pipe, connect, connect_plain, listen, listen_plain, name_of
@@ -71,6 +71,7 @@ class _ZmqWire(PolledBase):
         self.shared = Shared()
         self._route = b"pf" + os.urandom(16)
         self._nonces = 0
+        self._version = VERSION  # of the parcel that is being read
         self._links: dict[str, tuple[Link, Dealer]] = {}
         self._assembler = Assembler(limits, self.counters)
         self._total = Total()
@@ -86,7 +87,7 @@ class _ZmqWire(PolledBase):
     def send(self, target: str, message: Any) -> None:
         """Take one message for one peer; see `transport.base` for the duties. Raises `MisuseError` for what can't travel."""
         self._check()
-        packed = self._pack(target, message)
+        packed = self._pack(target, message, self._version_of(target))
         if packed is not None:
             if is_endpoint(target):
                 self._send_link(Peer(target), *packed)
@@ -186,6 +187,9 @@ class _ZmqWire(PolledBase):
 
     def _outboxes(self) -> list[tuple[str, Outbox]]:
         return [(link.endpoint, link.outbox) for link, _ in self._links.values()]
+
+    def _version_of(self, target: str) -> int:
+        return VERSION
 
     def _close_more(self) -> int:
         return 0
@@ -357,6 +361,7 @@ class _ZmqWire(PolledBase):
     def _take(self, connection: Connection, frames: list[memoryview]) -> None:
         """One ZeroMQ message. An envelope that is refused does not take the others of its parcel with it."""
         self.counters.bytes_received += sum(map(len, frames))
+        self._version = VERSION
         try:
             if len(frames) != 1:
                 raise BadBytes("a message of several frames")
@@ -367,6 +372,7 @@ class _ZmqWire(PolledBase):
                     self._inbox.append((Peer(done[0]), done[1]))
                 return
             envelopes = open_parcel(frames[0], limits=self.limits)
+            self._version = frames[0][len(MAGIC)]
         except PeerError as error:
             self._refuse(connection, error)
             return
@@ -377,6 +383,8 @@ class _ZmqWire(PolledBase):
                 self._refuse(connection, error)
 
     def _open(self, connection: Connection, envelope: Envelope) -> None:
+        if self._version != VERSION and is_endpoint(envelope.source):  # only clients may be older
+            raise wrong_version(self._version)
         if self.store_id and envelope.store not in ("", self.store_id):
             raise WrongStore(
                 f"the peer belongs to store {envelope.store}, this is {self.store_id}: a wrong address, or a directory that has "
@@ -503,6 +511,10 @@ class ServerWire(_ZmqWire):
             self._backlog[identity] = seat
             if seat.outbox.has_shots:
                 self._pump_seat(seat)
+
+    def _version_of(self, target: str) -> int:
+        seat = self._seats.of(target)
+        return VERSION if seat is None else seat.outbox.version
 
     def _pump_seat(self, seat: Seat) -> None:
         try:
@@ -729,9 +741,11 @@ class ServerWire(_ZmqWire):
             self._reject(route, Reject(nonce, reason, detail))
             return False
         self._router.greeted(route, self._now_ms)
+        seat = self._seats.at(route)
+        if seat is not None:
+            seat.outbox.version = self._version
         if isinstance(message, Hello):
             self.counters.greetings += 1
-            seat = self._seats.at(route)
             if seat is not None:
                 if seat.near is not None and seat.nonce != nonce:
                     self._leave_seat(seat, seat.near)
@@ -762,8 +776,10 @@ class ServerWire(_ZmqWire):
 
     def _say(self, route: bytes, control: Control) -> bool:
         """Say something to one connection; False when it is gone. Without room it is lost: greetings are repeated anyway."""
+        seat = self._seats.at(route)
+        version = self._version if seat is None else seat.outbox.version
         try:
-            self._router.send(route, bytes(encode(control, self.name, store=self.store_id)[0]))
+            self._router.send(route, bytes(encode(control, self.name, store=self.store_id, version=version)[0]))
         except NoRoute:
             return False
         return True

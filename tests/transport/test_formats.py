@@ -1,43 +1,54 @@
-"""What is stored and what is sent have a number each. Who changes their shape without a new one makes others call it damage: a
-directory took the healthy store of the version before for a broken one."""
+"""Released messages and records change only compatibly. `released_schema.json` describes protocol 8 and record format 6."""
 
-from __future__ import annotations
-
+import json
 from enum import Enum
-from hashlib import blake2b
-from typing import Any, get_args, get_type_hints
+from pathlib import Path
+from typing import get_args, get_type_hints
 
 import attrs
 import pytest
 
 from pinfold.core import plain
-from pinfold.core.directory.state import FORMAT, RECORD_TYPES
-from pinfold.transport.envelope import TYPES, VERSION, Envelope
+from pinfold.core.directory.state import RECORD_TYPES
+from pinfold.core.events import ClientMessage
+from pinfold.core.requests import HaveRead, NodeRequest
+from pinfold.transport.envelope import CONTROLS, FROM_CALLERS
+
+RELEASED = json.loads(Path(__file__).with_name("released_schema.json").read_text())
 
 
-def shape(hint: Any) -> str:
-    """The form of a type in words that no version of Python spells in another way."""
+def describe(hint, schema, path):
+    """Return the name of a type, and add the classes, enums and unions that it uses to `schema`."""
     hint = plain.base_of(hint)
-    members = plain.members_of(hint)
-    if members is not None:
-        return f"({' | '.join(sorted(map(shape, members)))})"
+    if (members := plain.members_of(hint)) is not None:
+        names = sorted(describe(member, schema, path) for member in members)
+        if len(set(names) - {"NoneType"}) == 1:
+            return " | ".join(names)
+        schema[f"union {path}"] = names
+        return "union"
     if attrs.has(hint):
-        return f"{hint.__name__}({', '.join([f'{name}: {shape(kind)}' for name, kind in plain.fields_of(hint)])})"
-    if plain.is_named_tuple(hint):
-        return f"({', '.join(map(shape, get_type_hints(hint).values()))})"
-    if isinstance(hint, type) and issubclass(hint, Enum):
-        return f"{hint.__name__}({', '.join([f'{member.name}={member.value}' for member in hint])})"
-    return f"{getattr(hint, '__name__', hint)}[{', '.join(map(shape, get_args(hint)))}]"
+        fields = [field for field in plain.fields_of(hint) if field[0] not in plain.added_fields(hint)]
+        schema[f"class {hint.__name__}"] = [
+            describe(kind, schema, f"{hint.__name__}.{name}") + f" {name}" for name, kind in fields
+        ]
+    elif isinstance(hint, type) and issubclass(hint, Enum):
+        schema[f"enum {hint.__name__}"] = [f"{member.name}={member.value}" for member in hint]
+    elif parts := get_type_hints(hint).values() if plain.is_named_tuple(hint) else get_args(hint):
+        return f"({', '.join(describe(part, schema, path) for part in parts)})"
+    return getattr(hint, "__name__", "...")
 
 
-@pytest.mark.parametrize(
-    ("name", "number", "kinds", "recorded"),
-    [
-        ("FORMAT", FORMAT, RECORD_TYPES, (6, "eeb3ed4f3382a7ed")),
-        ("VERSION", VERSION, {"": Envelope} | TYPES, (8, "61c82b01b99516d1")),
-    ],
-)
-def test_another_shape_has_another_number(name: str, number: int, kinds: dict[str, Any], recorded: tuple[int, str]) -> None:
-    text = "\n".join(f"{word} {shape(kind)}" for word, kind in sorted(kinds.items()))
-    found = blake2b(text.encode(), digest_size=8).hexdigest()
-    assert (number, found) == recorded, f"the shape has changed: raise {name}, and write down here what it is now"
+def current_schema():
+    schema = {}
+    for kind in (*RECORD_TYPES.values(), *CONTROLS, *FROM_CALLERS, *get_args(NodeRequest | HaveRead | ClientMessage)):
+        describe(kind, schema, "")
+    return schema
+
+
+@pytest.mark.parametrize("category", ["class", "enum", "union"])
+def test_released_types_only_grow(category):
+    current = current_schema()
+    for name, released in RELEASED.items():
+        if name.startswith(category):
+            kept = current[name] if category == "class" else [member for member in current[name] if member in released]
+            assert kept == released, f"{name} changed incompatibly: append new fields with `plain.added(default)`"

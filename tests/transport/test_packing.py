@@ -10,8 +10,8 @@ from hypothesis import given, settings
 
 from pinfold.core.directory.state import RECORD_TYPES
 from pinfold.core.ids import CopyId, Tier
-from pinfold.core.plain import INT_MAX, PlainError, pack, unpack
-from pinfold.packing import Packer
+from pinfold.core.plain import INT_MAX, PlainError, added, pack, unpack
+from pinfold.packing import Dialect, Packer
 from pinfold.testing.records import Sample
 from pinfold.transport.envelope import TYPES
 from tests.any_value import any_value
@@ -129,3 +129,39 @@ def test_a_checked_value_is_one_that_will_be_let_in() -> None:
     with pytest.raises(PlainError, match=r"^Sample\.count: expected an integer"):
         packer.encode_checked(wrong)
     assert said(packer.decode, packer.encode(wrong)) == "refused"
+
+
+@define
+class Before:
+    count: int
+
+
+@define
+class After:
+    count: int
+    copy: CopyId = added(CopyId(0, 0, 0))
+    inner: Before | None = added(None)
+
+
+@define
+class Novel:
+    def for_protocol_8(self):
+        return Before(8)
+
+
+def test_added_fields_cost_nothing_until_they_are_set():
+    assert Packer(After).encode(After(1)) == Packer(Before).encode(Before(1))
+    assert Packer(After).decode(Packer(Before).encode(Before(1))) == After(1) == unpack(After, (1,))
+    test_a_packer_says_what_the_plain_form_says(After)
+
+
+def test_unknown_trailing_fields_are_ignored_only_in_messages():
+    data = Packer(After).encode(After(1, inner=Before(2)))
+    assert Packer(Before, Dialect.TOLERANT).decode(data) == Before(1)
+    with pytest.raises(PlainError):
+        Packer(Before).decode(data)
+
+
+def test_protocol_8_gets_neither_added_fields_nor_new_classes():
+    assert Packer(Before).decode(Packer(After, Dialect.PROTOCOL_8).encode(After(1, inner=Before(2)))) == Before(1)
+    assert Packer(Before | Picky).decode(Packer(Before | Picky | Novel, Dialect.PROTOCOL_8).encode(Novel())) == Before(8)

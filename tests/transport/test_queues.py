@@ -81,7 +81,7 @@ def test_a_part_label_is_recognised_and_nothing_else_is() -> None:
     assert unpack_part(memoryview(pack_part(3, 2**40) + b"frame")) == (3, 2**40, b"frame")
     for head in (b"", b"PF and so on", b"XX" + pack_part(1, 1)[2:]):
         assert unpack_part(memoryview(head)) is None
-    for foreign in (pack_part(1, 1)[:-1], b"PP\x09" + pack_part(1, 1)[3:]):
+    for foreign in (pack_part(1, 1)[:-1], b"PP\x63" + pack_part(1, 1)[3:]):
         with pytest.raises(BadBytes):
             unpack_part(memoryview(foreign))
 

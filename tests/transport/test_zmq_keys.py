@@ -202,7 +202,7 @@ def test_a_client_is_not_told_who_may_come(cluster: Cluster, monkeypatch: pytest
     run(client, server, until=arrived(1))
     said: list[Any] = []
     monkeypatch.setattr(server, "_say", lambda _, control: said.append(control))
-    (_, dealer), = client._links.values()
+    ((_, dealer),) = client._links.values()
     for control in (KeysAsked(""), Hello(client.name, "x")):
         dealer.send(bytes(encode(control, client.name)[0]))
     run(server, until=lambda _: said)

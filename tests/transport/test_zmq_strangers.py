@@ -251,5 +251,5 @@ def test_a_peer_that_dies_while_our_queue_is_full_does_not_take_us_along() -> No
 def test_no_socket_has_heartbeats_of_zeromq(server: ServerWire, client: ClientWire) -> None:
     """They are what ended the process above."""
     client.send(server.address, stat())
-    (_, dealer), = client._links.values()
+    ((_, dealer),) = client._links.values()
     assert [ends.socket.getsockopt(zmq.HEARTBEAT_IVL) for ends in (server._router, dealer)] == [0, 0]
