@@ -1,7 +1,6 @@
-"""Where things live: metadata stores and byte tiers.
+"""Storage backends: metadata stores for the directory, and storage tiers for block data.
 
-General layout: `base` has the interfaces: a metadata store (commit with one of three outcomes, load) and a
-tier (reserve, write, verify, read, free, all by copy id). Each other module is one implementation, and the
-only place that imports its library, so that a missing extra is one sentence. The exceptions of those
-libraries end here: they leave as outcomes that the machines in `pinfold.core` have events for.
+`base` defines the metadata store interface and `tier` the tier interface. Each implementation is the only module that imports its
+library, so a missing extra produces one clear error. Backends translate library exceptions into outcomes that the state machines
+in `pinfold.core` handle.
 """

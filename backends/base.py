@@ -1,25 +1,8 @@
-"""The contract of a metadata store: durable records, committed whole, given back exactly.
+"""The metadata store interface: durable records with atomic commits.
 
-    MetadataStore     what a store must and should do; the driver asks for `commit` and `load` alone
-    StoreIdentity     which store this is, so that two stores are never taken for each other
-
-    StoreError (a WorldError)       the store cannot serve                       exit code
-    |-- StoreMissing                nothing is there                                     6
-    |-- StoreForeign                something that is not ours is there                  2
-    |-- StoreVersion                another format, and no way to read it                2
-    |-- StoreDenied                 permissions                                          2
-    |-- StoreLibraryMissing         an extra is not installed                            2
-    |-- StoreBusy                   another writer has it                                1
-    |-- StoreFull                   no room                                              1
-    |-- StoreDamaged                what is there is not what was written                1
-    |-- StoreUnfit                  a write that could not be given back                 1
-    |-- StoreClosed                 the handle is closed, read-only, or of a parent      1
-    |-- ScanInterrupted             start the scan again                                 1
-    |-- StoreFenced                 a later term has taken over                          5
-    `-- StoreUncertain              an outcome was unknown: open the store again         3
-
-A commit fails in two ways. A failure that another try, more room or a restart may mend is an `Outcome`, and `failure` says why.
-Any other one (a write that does not fit, a deposed or closed handle) is raised, and then surely nothing has happened.
+A commit can fail in two ways. A failure that a retry, more space or a restart may fix is returned as an `Outcome`, with the cause
+in `failure`. Any other failure (an invalid write, a fenced or closed handle) raises a `StoreError`, and nothing is applied.
+docs/reference/errors.md lists the exceptions and their exit codes.
 """
 
 from __future__ import annotations
@@ -36,87 +19,85 @@ from ..core.effects import Write
 from ..core.errors import WorldError
 
 STORE_FORMAT: Final = 1
-"""How tables, keys and records lie in a store. A store of a higher format is refused, never guessed at."""
+"""Version of the layout of tables, keys and records. A store with a higher version is rejected."""
 
 LOAD_TRIES: Final = 3
-"""How often `load` starts again when its scan was interrupted."""
+"""Maximum attempts of `load` when its scan is interrupted."""
 
 
 class StoreError(WorldError):
-    """Raised when a store cannot serve. Each subclass names one cause; the message is one sentence for an operator."""
+    """Base class of metadata store failures. Each subclass identifies one cause."""
 
 
 class StoreMissing(StoreError):
-    """Raised when there is no store where one was expected, and none was to be made."""
+    """No metadata store exists at the path, and creating one was not requested."""
 
     exit_code = 6
 
 
 class StoreForeign(StoreError):
-    """Raised when the place holds something else: other files, another program's database, another shard's or owner's store.
-    Nothing was written there."""
+    """The path holds unrelated files, another program's database, or the store of another shard or owner. Nothing was written."""
 
     exit_code = 2
 
 
 class StoreCopied(StoreError):
-    """Raised when the store is a copy, so that another one may have gone on from the same state. Nothing was changed."""
+    """The metadata store is a copy, so the original may have newer state. Run `pinfold restore`. Nothing was changed."""
 
     exit_code = 5
 
 
 class StoreVersion(StoreError):
-    """Raised when the store or a record has a format that this pinfold cannot read. Nothing was changed."""
+    """This version of pinfold cannot read the format of the store or of a record. Nothing was changed."""
 
     exit_code = 2
 
 
 class StoreDenied(StoreError):
-    """Raised when the operating system refuses access."""
+    """The operating system denied access to the metadata store."""
 
     exit_code = 2
 
 
 class StoreLibraryMissing(StoreError, ImportError):
-    """Raised when the library of a store is not installed; the message names the extra."""
+    """The store's library is not installed. The message names the extra to install."""
 
     exit_code = 2
 
 
 class StoreBusy(StoreError):
-    """Raised when another writer, in this process or another, has the store open. Never waits for it."""
+    """Another writer, in this or another process, has the store open. Opening does not wait for it."""
 
 
 class StoreFull(StoreError):
-    """Raised, or kept in `failure`, when there was no room. Nothing of the commit happened; it may be tried again."""
+    """The store or its disk is full. The commit was not applied and can be retried. Also reported through `failure`."""
 
 
 class StoreDamaged(StoreError):
-    """Raised when what is stored is not what was written. Names table and key where they are known. A damaged store is never
-    served in part: restore a backup, or look at it with tools."""
+    """The stored metadata is corrupt. The message names the table and key if known. A corrupt store is never served in part:
+    restore a backup."""
 
 
 class StoreUnfit(StoreError):
-    """Raised when a write names an unknown table, a key or a record that could not be given back exactly. The caller's bug;
-    nothing of the commit happened."""
+    """A write has an unknown table, or a key or record that would not round-trip. This is a caller bug. Nothing was committed."""
 
 
 class StoreClosed(StoreError):
-    """Raised when a handle is used after `close`, for writing when it was opened for reading, or in a forked child."""
+    """A store handle was used after `close`, in a forked child, or for writing when it is read-only."""
 
 
 class ScanInterrupted(StoreError):
-    """Raised by a scan when the store had to end its snapshot (it made room for a commit). Start again."""
+    """The store ended a scan's snapshot in order to grow. Restart the scan."""
 
 
 class StoreFenced(StoreError):
-    """Raised when a later term has claimed the store, or when a term to be claimed is not later. The handle is deposed."""
+    """A later term has claimed the store, or the claimed term is not the highest. This handle can no longer commit."""
 
     exit_code = 5
 
 
 class StoreUncertain(StoreError):
-    """Raised by every call after an unknown outcome: only opening the store again tells what happened (rule 10)."""
+    """The outcome of an earlier commit is unknown. Every call fails until the store is reopened."""
 
     exit_code = 3
 
@@ -126,8 +107,8 @@ class StoreUncertain(StoreError):
 
 @define(frozen=True)
 class StoreIdentity:
-    """Which store this is. `store_id`: given, or made once (32 hex digits), and kept for its whole life, by backups too. `owner`:
-    the peer name of the machine whose state it is, or "". `medium`: what holds the bytes, with its file format."""
+    """Identifies a metadata store. `store_id` is given or generated once (32 hex digits) and is preserved by backups. `owner` is
+    the peer name of the owning state machine, or "". `medium` names the storage engine and its file format."""
 
     store_id: str
     shard: int = 0
@@ -137,21 +118,21 @@ class StoreIdentity:
 
 
 class MetadataStore(ABC):
-    """Durable records in named tables. One handle is one writer; `pinfold.testing.StoreConformance` holds it to this contract.
+    """Durable records in named tables, with one writer per handle. `pinfold.testing.StoreConformance` tests this contract.
 
-    Keys are str, bytes, int of 64 bits, or a tuple of such ints. A record is an attrs object of its table's class, or, where
-    the schema says `tuple`, a tuple of plain values. All methods may be called from any thread, one at a time.
+    Keys are str, bytes, 64-bit int, or tuples of such ints. A record is an attrs object of its table's class, or a tuple of plain
+    values if the schema specifies `tuple`. Methods may be called from any thread, one call at a time.
     """
 
     @property
     @abstractmethod
     def identity(self) -> StoreIdentity:
-        """Must be the same at each opening of the same store."""
+        """The store's identity, which must be the same every time it is opened."""
 
     @property
     @abstractmethod
     def term(self) -> int:
-        """The highest term that was ever claimed here; 0 before the first. Must never go back (EPOCH-1)."""
+        """The highest term ever claimed, or 0. Must never decrease (EPOCH-1)."""
 
     @property
     @abstractmethod
@@ -159,44 +140,47 @@ class MetadataStore(ABC):
         """The tables of the schema, by name."""
 
     failure: StoreError | None = None
-    """Why the last commit was not DONE; None after one that was."""
+    """The reason that the last commit was not DONE, or None if it was."""
 
     @abstractmethod
     def commit(self, writes: Sequence[Write]) -> Outcome:
-        """Put and delete records, all or nothing, in order: of several writes to one key the last counts.
+        """Put and delete records atomically and in order: the last write to a key wins.
 
-        Must: be atomic over any crash; answer DONE only when the commit is durable (DUR-1), NOT_DONE only when surely nothing
-        of it is or will be there, UNKNOWN otherwise, and refuse all later calls after UNKNOWN; keep no reference to a record;
-        check in the same transaction that no other handle has claimed a term since this one did (FENCE-1). An empty commit is
-        DONE. Deleting what is not there is no error. Should: take 10,000 writes in one commit.
+        An implementation must:
 
-        Raises StoreUnfit, StoreFenced, StoreClosed, StoreUncertain; in each case nothing has happened.
+        - be atomic across any crash;
+        - return DONE only if the commit is durable (DUR-1), NOT_DONE only if it can never take effect, and UNKNOWN otherwise;
+        - reject all calls after UNKNOWN, and keep no reference to a record;
+        - check in the same transaction that no other handle has claimed a later term (FENCE-1).
+
+        An empty commit is DONE. Deleting a missing key is not an error. A commit should support 10,000 writes. Raises StoreUnfit,
+        StoreFenced, StoreClosed or StoreUncertain, in which case nothing was applied.
         """
 
     @abstractmethod
     def scan(self) -> Iterator[tuple[str, Any, Any]]:
-        """Each `(table, key, record)` of one snapshot, tables by name, keys in the order of `shapes.encode_key`.
+        """Yield each `(table, key, record)` of one snapshot, ordered by table name and then by `shapes.encode_key`.
 
-        Must: give back exactly what was committed, with its types (named tuples and enums in keys come as tuples and ints), as
-        new objects each time; fail rather than leave a record out. Should: hold a bounded part of the store in memory.
+        Must return exactly what was committed, as new objects of the same types (named tuples and enums in keys become tuples and
+        ints), and must fail rather than omit a record. Should use bounded memory.
 
-        Raises StoreDamaged, StoreVersion, StoreClosed, StoreUncertain, ScanInterrupted.
+        Raises StoreDamaged, StoreVersion, StoreClosed, StoreUncertain or ScanInterrupted.
         """
 
     @abstractmethod
     def fence(self, term: int) -> None:
-        """Claim `term` for this handle, durably; from then on it alone commits. Claiming its own term again changes nothing.
+        """Durably claim `term`, after which only this handle may commit. Claiming the handle's own term again has no effect.
 
-        Must refuse a term that is not higher than every claimed one (StoreFenced): two starters that read the same state
-        choose the same term, and only one may have it. A handle that has claimed none commits only while nobody has.
+        Must raise StoreFenced unless the term is higher than all claimed terms: two processes that start from the same state
+        choose the same term, and only one may win. A handle without a term may commit only while no term has been claimed.
         """
 
     @abstractmethod
     def close(self) -> None:
-        """Give the store up. Must be idempotent, and must not be needed for durability."""
+        """Close the store. Must be idempotent, and must not be required for durability."""
 
     def load(self) -> dict[str, dict[Any, Any]]:
-        """All records by table and key, with a dictionary for each table of the schema. Errors as `scan`."""
+        """Return all records by table and key, with a dictionary for each table of the schema. Raises like `scan`."""
         attempt = 1
         while True:
             found: dict[str, dict[Any, Any]] = {table: {} for table in self.tables}

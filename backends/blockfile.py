@@ -94,11 +94,11 @@ def header_bytes(name: str, preamble: bytes) -> int:
     """
     magic, version, _, data_offset, meta_bytes, _, _ = _PREAMBLE.unpack(preamble)
     if magic != MAGIC:
-        raise TierCorrupt(f"{name} does not start like a block file")
+        raise TierCorrupt(f"{name} is not a block file: invalid magic number")
     if version != VERSION:
         raise TierRefused(f"{name} has format version {version}; this pinfold reads version {VERSION}")
     if not PREAMBLE_BYTES + meta_bytes <= data_offset <= HEADER_BYTES_MAX or data_offset % ALIGN_BYTES:
-        raise TierCorrupt(f"the header of {name} is damaged: its lengths contradict each other")
+        raise TierCorrupt(f"the header of {name} is damaged: inconsistent lengths")
     return int(data_offset)
 
 
@@ -108,15 +108,15 @@ def decode(name: str, header: bytes, file_bytes: int) -> Header:
     bare = bytearray(header)
     _PREAMBLE.pack_into(bare, 0, *_PREAMBLE.unpack_from(header)[:5], 0, data_bytes)
     if zlib.crc32(bare) != header_checksum:
-        raise TierCorrupt(f"the header of {name} is damaged: its checksum differs")
+        raise TierCorrupt(f"the header of {name} is damaged: checksum mismatch")
     if file_bytes != data_offset + data_bytes:
-        raise TierCorrupt(f"{name} has {file_bytes} bytes; its header says {data_offset + data_bytes}")
+        raise TierCorrupt(f"{name} has {file_bytes} bytes, but its header specifies {data_offset + data_bytes}")
     copy, spec, checksums, manifest = _parse(name, header[PREAMBLE_BYTES : PREAMBLE_BYTES + meta_bytes])
     layout = _geometry(data_offset, spec.sizes)
     if layout.file_bytes != file_bytes or len(checksums) != len(spec.sizes):
-        raise TierCorrupt(f"the header of {name} contradicts itself: sizes, checksums and length do not agree")
+        raise TierCorrupt(f"the header of {name} is inconsistent: sizes, checksums and length do not agree")
     if manifest_hash(spec.checksum, spec.sizes, checksums) != manifest:
-        raise TierCorrupt(f"the header of {name} contradicts itself: its checksums do not make its manifest")
+        raise TierCorrupt(f"the header of {name} is inconsistent: its checksums do not match its manifest")
     return Header(copy, spec, checksums, manifest, layout)
 
 
@@ -141,7 +141,7 @@ def _parse(name: str, meta: bytes) -> tuple[CopyId, Spec, tuple[int, ...], bytes
         checksums = unpack(tuple[int, ...], content["checksums"])
         manifest = unpack(bytes, content["manifest"])
     except (ValueError, KeyError, TypeError, RecursionError, PlainError) as error:
-        raise TierCorrupt(f"the header of {name} can't be read: {error}") from None
+        raise TierCorrupt(f"cannot decode the header of {name}: {error}") from None
     if any(size < 0 for size in spec.sizes):
-        raise TierCorrupt(f"the header of {name} contradicts itself: a block of negative size")
+        raise TierCorrupt(f"the header of {name} is inconsistent: negative block size")
     return copy, spec, checksums, manifest

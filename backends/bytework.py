@@ -89,7 +89,7 @@ class TierSet:
         if isinstance(work, VerifyInstance):
             found = self.tier_of(work.instance).verify(work.instance, work.spec, work.manifest)
             if found != work.manifest:  # the tier should have said so; look twice before anyone is told (COPY-1)
-                raise TierCorrupt(f"{work.instance.copy} is not what its manifest says")
+                raise TierCorrupt(f"{work.instance.copy} does not match its manifest")
             return InstanceVerified(work.job, work.instance.copy, found)
         if isinstance(work, CloneInstance):
             return InstanceCloned(work.job, work.target.copy, self._clone(work))
@@ -119,11 +119,11 @@ class TierSet:
                     raise _of_target(error) from error
                 begun = True
             if manifest_hash(spec.checksum, spec.sizes, tuple(checksums)) != work.manifest:
-                raise TierCorrupt(f"{work.source.copy} has another manifest than the one to be cloned")
+                raise TierCorrupt(f"{work.source.copy} does not match the manifest of the requested clone")
             try:
                 found = target.verify(work.target, spec, work.manifest)
                 if found != work.manifest:
-                    raise TierCorrupt(f"{work.target.copy} is not what its manifest says")
+                    raise TierCorrupt(f"{work.target.copy} does not match its manifest")
             except TierError as error:
                 raise _of_target(error) from error
         except TierError as error:
@@ -136,7 +136,7 @@ class TierSet:
         try:
             target.release(instance)
         except TierError as error:
-            cause.args = (f"{cause}; and releasing it failed: {error}",)
+            cause.args = (f"{cause}; releasing it also failed: {error}",)
 
 
 def _whole(store: ByteTier, sought: Sequence[CopyId]) -> tuple[InventoryEntry, ...]:
@@ -250,7 +250,7 @@ class ThreadedByteWork:
         limit: int = 256, inline: Iterable[Tier] = (Tier.DRAM,), wake: Callable[[], None] | None = None,
     ) -> None:  # fmt: skip
         if workers < 1 or limit < 1:
-            raise TierRefused(f"byte work needs a worker and room for a job, not {workers} and {limit}")
+            raise TierRefused(f"storage I/O needs at least 1 worker and a queue limit of at least 1, got {workers} and {limit}")
         self._set = TierSet(tiers, stores or {})
         self._limit = limit
         self._inline = frozenset(inline)
@@ -283,9 +283,16 @@ class ThreadedByteWork:
         job = _Job(work, copies_of(work), self._is_inline(work))
         with self._gate:
             if self._closing:
-                raise TierRefused("byte work is closed")
+                raise TierRefused("the storage I/O pool is closed")
             if self._jobs >= self._limit and not isinstance(work, ReleaseInstance):
-                self._tell(WorkFailed(work.job, subject(work), Reason.FAILED, f"{self._limit} jobs are under way already"))
+                self._tell(
+                    WorkFailed(
+                        work.job,
+                        subject(work),
+                        Reason.FAILED,
+                        f"the storage I/O queue is full ({self._limit} jobs, node.work_max)",
+                    )
+                )
                 return
             self._jobs += 1
             for copy in job.copies:

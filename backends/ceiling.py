@@ -112,8 +112,8 @@ class CeilingStore(MetadataStore):
             self._settle(self._writing)
         for table, key, record in self._inner.scan():
             if table not in (META, MARKS, RESTORED, PURGES):
-                what = f"store {self.identity.store_id} has records, and a directory without a disk keeps none"
-                raise StoreForeign(f"{what}: `pinfold restore --from-nodes` puts them aside and begins anew")
+                what = f"store {self.identity.store_id} has records, which the in-memory metadata backend cannot use"
+                raise StoreForeign(f"{what}: run `pinfold restore --from-nodes` to set them aside and rebuild")
             yield table, key, record
 
     def fence(self, term: int) -> None:
@@ -150,7 +150,9 @@ class CeilingStore(MetadataStore):
         if outcome is Outcome.DONE:
             self._ceiling = writing.ceiling
         else:
-            self._tell(f"{self.failure}; numbers are left for {max(0, self._ceiling - self._meta.revision)} more changes")
+            self._tell(
+                f"{self.failure}; the current revision range allows {max(0, self._ceiling - self._meta.revision)} more changes"
+            )
             self._kept = writing.kept | self._kept
         if outcome is not Outcome.UNKNOWN:
             self._writing = None

@@ -61,7 +61,7 @@ def checksum(name: str) -> Checksum:
     if made is None:
         maker = _MAKERS.get(name)
         if maker is None:
-            raise TierRefused(f"unknown checksum {name!r}; this pinfold knows {', '.join(NAMES)}")
+            raise TierRefused(f"unknown checksum {name!r}: choose one of {', '.join(NAMES)}")
         made = _made[name] = maker()
     return made
 

@@ -69,12 +69,12 @@ class DramTier(VolatileTier):
     def __init__(self, slots: int, node: str = "") -> None:
         super().__init__()
         if slots < 1:
-            raise TierRefused(f"a slab of {slots} slots can't be made")
+            raise TierRefused(f"invalid slab size: {slots} slots")
         self.slots = slots
         try:
             self._shown, self.shared = make(slots, NodeName(node))
         except OSError as error:
-            raise TierIo(f"no memory for a slab of {slots * SLOT_BYTES} bytes: {error}") from None
+            raise TierIo(f"cannot allocate a slab of {slots * SLOT_BYTES} bytes: {error}") from None
         self._slab = numpy.frombuffer(self._shown.room, dtype=numpy.uint8)
         self._toucher = Thread(target=self._touch, args=(self._shown.memory,), name="pinfold-touch", daemon=True)
         self._toucher.start()

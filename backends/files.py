@@ -68,7 +68,7 @@ class Files:
         self._writing: dict[str, int] = {}
         self._lock: WriterLock | None = None
         self._table = Lock()
-        with mapping(f"making {self.directory}"):
+        with mapping(f"creating {self.directory}"):
             try:
                 self.directory.mkdir(FOLDER_MODE)
             except FileExistsError:
@@ -79,7 +79,7 @@ class Files:
 
     def marked(self) -> str:
         """What the directory's mark says; "" if there is none."""
-        with mapping(f"reading the mark of {self.directory}"):
+        with mapping(f"reading the ownership marker of {self.directory}"):
             try:
                 return (self.directory / MARK_NAME).read_text("utf-8", "replace").strip()
             except FileNotFoundError:
@@ -87,7 +87,7 @@ class Files:
 
     def put_mark(self, mark: str) -> None:
         """Make the mark, whole and durable or not at all. Of two who do it at once the later one wins; `vouch` tells both."""
-        with mapping(f"marking {self.directory}"):
+        with mapping(f"writing the ownership marker of {self.directory}"):
             fd, half = tempfile.mkstemp(prefix=f"{MARK_NAME}.", dir=self.directory)
             with open(fd, "w", encoding="utf-8") as file:
                 file.write(f"{mark}\n")
@@ -108,18 +108,18 @@ class Files:
             raise self._unmarked()
         if found != self.owner:
             raise TierRefused(
-                f"{self.directory} is marked {found!r} and not {self.owner!r}: it belongs to another cluster, node or store. "
-                "Name its own folder to each of them, or empty this one if nobody needs what is in it"
+                f"{self.directory} is marked {found!r}, expected {self.owner!r}: it belongs to another cluster, node or store. "
+                "Give each its own folder, or empty this one if its contents are not needed"
             )
-        with mapping(f"looking at the lock of {self.directory}"):
+        with mapping(f"checking the lock of {self.directory}"):
             is_here = self._lock is None or self._lock.is_at_its_path()
         if not is_here:
-            raise TierIo(f"{self.directory} is not the folder that was opened: a disk has been mounted there since. Start again")
+            raise TierIo(f"{self.directory} changed after it was opened: a disk was mounted there. Restart the node")
 
     def _unmarked(self) -> TierIo:
         return TierIo(
-            f"{self.directory} has no mark that says whose it is. If a disk belongs there, mount it. If the folder is to be used "
-            f"as it is, mark it: echo '{self.owner}' > '{self.directory / MARK_NAME}'"
+            f"{self.directory} has no ownership marker. If a disk belongs there, mount it. To use the folder as it is, run: "
+            f"echo '{self.owner}' > '{self.directory / MARK_NAME}'"
         )
 
     @contextmanager
@@ -145,10 +145,10 @@ class Files:
 
     def size(self, name: str) -> int:
         """Bytes of a file. Raises TierLost if there is none, TierRefused for what is no file."""
-        with self._finding(f"looking at {name}"):
+        with self._finding(f"checking {name}"):
             found = os.stat(self.directory / name)
         if not stat.S_ISREG(found.st_mode):
-            raise TierRefused(f"{name} is no file")
+            raise TierRefused(f"{name} is not a regular file")
         return found.st_size
 
     def exists(self, name: str) -> bool:
@@ -183,7 +183,7 @@ class Files:
         while done < length:
             piece = os.pread(fd, length - done, offset + done)
             if not piece:
-                raise TierCorrupt(f"{name} ends at byte {offset + done}, {length - done} bytes too early")
+                raise TierCorrupt(f"{name} is truncated at byte {offset + done}: {length - done} bytes are missing")
             pieces.append(piece)
             done += len(piece)
         return pieces[0] if len(pieces) == 1 else b"".join(pieces)
@@ -193,12 +193,12 @@ class Files:
     def create(self, name: str, size: int) -> None:
         """A new file with `size` bytes of room. Raises TierFull, or TierRefused if the name is taken; nothing is left then."""
         self.vouch()
-        with mapping(f"making {name}"):
+        with mapping(f"creating {name}"):
             flags = os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
             try:
                 fd = os.open(self.directory / name, flags, FILE_MODE)
             except FileExistsError:
-                raise TierRefused(f"{name} is there already: another writer, or one that died") from None
+                raise TierRefused(f"{name} already exists: another writer is active or has crashed") from None
             try:
                 self._allocate(fd, size)
             except OSError:

@@ -134,12 +134,12 @@ class FileTier:
             self._compare(copy, published_name(copy), header.geometry, spec, header.checksums, manifest)
             return manifest
         if not same_bytes(writing.spec, spec):
-            raise TierRefused(f"{copy} is being written under another spec")
+            raise TierRefused(f"{copy} is being written with a different spec")
         if writing.broken:
-            raise TierIo(f"{copy} can't be published any more: {writing.broken}")
+            raise TierIo(f"{copy} can no longer be published: {writing.broken}")
         missing = [block for block, announced in enumerate(writing.checksums) if announced is None]
         if missing:
-            raise TierLost(f"{name_blocks(missing)} of {copy} never came")
+            raise TierLost(f"{copy} is incomplete: missing {name_blocks(missing)}")
         actual = self._compare(copy, partial_name(copy), writing.geometry, spec, writing.checksums, manifest)
         self._publish(copy, writing, Header(copy, writing.spec, actual, manifest, writing.geometry))
         return manifest
@@ -234,10 +234,10 @@ class FileTier:
         writing = self._writing.get(copy)
         if writing is not None:
             if not same_bytes(writing.spec, spec):
-                raise TierRefused(f"{copy} is being written under another spec")
+                raise TierRefused(f"{copy} is being written with a different spec")
             return writing
         if self._files.exists(published_name(copy)):
-            raise TierRefused(f"{copy} is published; it is never written again")
+            raise TierRefused(f"{copy} is published and cannot be modified")
         where = geometry(copy, spec)
         self._admit(copy, where.file_bytes)
         try:
@@ -273,20 +273,20 @@ class FileTier:
         name = published_name(copy)
         length = self._files.size(name)
         if length < PREAMBLE_BYTES:
-            raise TierCorrupt(f"{name} has {length} bytes; a header is longer")
+            raise TierCorrupt(f"{name} has {length} bytes, too few for a header")
         start = self._files.read(name, 0, min(length, ALIGN_BYTES))  # most headers are that long
         wanted = header_bytes(name, start[:PREAMBLE_BYTES])
         if length < wanted:
-            raise TierCorrupt(f"{name} has {length} bytes; its header is longer")
+            raise TierCorrupt(f"{name} has {length} bytes: its header is truncated")
         header = decode(name, start if len(start) == wanted else self._files.read(name, 0, wanted), length)
         if header.copy != copy:
-            raise TierCorrupt(f"{name} has the bytes of {header.copy}")
+            raise TierCorrupt(f"{name} contains a different copy, {header.copy}")
         return header
 
     def _matching(self, copy: CopyId, spec: Spec) -> Header:
         header = self._header(copy)
         if not same_bytes(header.spec, spec):
-            raise TierRefused(f"{copy} is here under another spec")
+            raise TierRefused(f"{copy} is stored with a different spec")
         return header
 
     def _read_blocks(self, name: str, where: Geometry, sizes: Sequence[int], blocks: Sequence[int]) -> Iterator[memoryview]:
@@ -308,5 +308,5 @@ class FileTier:
         actual = tuple([function(view) for view in self._read_blocks(name, where, spec.sizes, blocks)])
         if manifest_hash(spec.checksum, spec.sizes, actual) != manifest:
             wrong = differing(blocks, expected, actual)
-            raise TierCorrupt(f"{copy} is not what its manifest says" + (f": {name_blocks(wrong)}" if wrong else ""))
+            raise TierCorrupt(f"{copy} does not match its manifest" + (f": {name_blocks(wrong)}" if wrong else ""))
         return actual

@@ -108,7 +108,7 @@ class HbmTier(VolatileTier):
         super().__init__()
         self._tell_lost = tell_lost
         if slots < 1:
-            raise TierRefused(f"a slab of {slots} slots can't be made")
+            raise TierRefused(f"invalid slab size: {slots} slots")
         self.slots = slots
         self._lost_s = lost_s
         self._lost = ""
@@ -120,7 +120,7 @@ class HbmTier(VolatileTier):
             make = engine or ((lambda: Stream(place)) if on_device else AtOnce)
             self._in, self._out = _Way(make(), on_device), _Way(make(), on_device)
         except torch.OutOfMemoryError as error:
-            raise TierFull(f"{device} has no room for {slots * SLOT_BYTES} bytes: {_sentence(error)}") from None
+            raise TierFull(f"cannot allocate {slots * SLOT_BYTES} bytes on {device}: {_sentence(error)}") from None
         except (RuntimeError, AssertionError) as error:
             raise TierIo(f"{device} can't be used: {_sentence(error)}") from None
 
@@ -185,7 +185,7 @@ class HbmTier(VolatileTier):
         until, pause_s = time.monotonic() + self._lost_s, 2e-5
         while not event.query():
             if time.monotonic() >= until:
-                self._lose(f"the device has not done a copy in {self._lost_s} s")
+                self._lose(f"a device copy timed out after {self._lost_s} s")
             time.sleep(pause_s)
             pause_s = min(2 * pause_s, 1e-3)
 

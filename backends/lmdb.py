@@ -125,15 +125,15 @@ class LmdbStore(MetadataStore):
             return read_identity(unseal(IDENTITY_KEY, value), self._path)
         if entries == 0 and self._lock is not None and not self._lock.made:
             return None  # nothing but our lock file says whose it was to be
-        raise StoreForeign(f"{self._path} holds an LMDB database that is no store of pinfold; name another folder")
+        raise StoreForeign(f"{self._path} holds an LMDB database that is not a pinfold store; use another folder")
 
     def _begin(self, *, new: bool, copied: bool) -> None:
         """Make one durable commit at each opening. An earlier writer may not have known whether its last commit was durable;
         after this one, all that is seen now is durable, before anybody acts on it."""
         file = self._file()
         if self.is_copy and not copied:
-            what = f"the store in {self._path} is a copy, and others may know more than it does"
-            raise StoreCopied(f"{what}; `pinfold restore` makes it fit to go on")
+            what = f"the store in {self._path} is a copy and may be out of date"
+            raise StoreCopied(f"{what}; run `pinfold restore` before using it")
         opens = unseal(OPENS_KEY, self._database.get(OPENS_KEY) or b"") or b"0"
         batch: dict[bytes, bytes | None] = {OPENS_KEY: seal(OPENS_KEY, b"%d" % (int(opens) + 1)), FILE_KEY: seal(FILE_KEY, file)}
         if new:
@@ -174,7 +174,7 @@ class LmdbStore(MetadataStore):
             outcome, self.failure = self._database.write(batch, (TERM_KEY, _sealed_term(self._term)))
         except Overtaken:
             theirs = f"term {self.term} has claimed the store in {self._path}"
-            raise StoreFenced(f"{theirs}; this handle is of term {self._term}") from None
+            raise StoreFenced(f"{theirs}; this handle has term {self._term}") from None
         return outcome
 
     def scan(self) -> Iterator[tuple[str, Any, Any]]:
@@ -218,7 +218,7 @@ class LmdbStore(MetadataStore):
         self._database.check()
         target = Path(os.path.realpath(path))
         if target.exists():
-            raise StoreForeign(f"{target} exists; a backup never replaces anything")
+            raise StoreForeign(f"{target} already exists; choose a new path for the backup")
         for attempt in range(1, LOAD_TRIES + 1):
             try:
                 self._backup(target)

@@ -63,7 +63,7 @@ Batch = Mapping[bytes, bytes | None]
 
 
 class Overtaken(Exception):
-    """Raised by `write` when the entry of `only_if` has another value, `found`. Nothing was written."""
+    """The `only_if` entry of a `write` has a different value, `found`. Nothing was written."""
 
     def __init__(self, found: bytes | None) -> None:
         super().__init__("another writer changed the entry")
@@ -85,7 +85,7 @@ def inspect(folder: Path, *, whole: bool) -> None:
     # Pages that nothing refers to waste room and endanger nothing.
     problems = [problem for problem in problems if "neither reachable" not in problem]
     if problems:
-        raise StoreDamaged(f"the store in {folder} is damaged: {problems[0]} ({len(problems)} problems in all)")
+        raise StoreDamaged(f"the store in {folder} is damaged: {problems[0]} ({len(problems)} problems in total)")
     check_length(data, header)
 
 
@@ -106,7 +106,7 @@ def translated(error: Exception, folder: Path, doing: str, size: int = 0) -> Sto
     what = f"cannot {doing} the store in {folder}: {error}"
     code = getattr(error, "code", 0)
     if "already open in this process" in str(error):
-        return StoreBusy(f"the store in {folder} is open in this process; a process has one handle on a store")
+        return StoreBusy(f"the store in {folder} is already open in this process; reuse that handle")
     if isinstance(error, lmdb.VersionMismatchError):
         return StoreVersion(what)
     if isinstance(error, lmdb.InvalidError):
@@ -172,11 +172,11 @@ class Database:
     def check(self, *, writing: bool = False) -> None:
         """Raises StoreClosed or StoreUncertain if this handle may not be used (for writing)."""
         if os.getpid() != self._pid:
-            raise StoreClosed(f"the store in {self.folder} was opened by process {self._pid}; a forked child opens its own")
+            raise StoreClosed(f"the store in {self.folder} was opened by process {self._pid}; reopen it in a forked child")
         if self._env is None:
             raise StoreClosed(f"the store in {self.folder} has been closed")
         if self._uncertain:
-            raise StoreUncertain(f"an outcome in the store in {self.folder} is not known: open the store again")
+            raise StoreUncertain(f"the outcome of a commit to the store in {self.folder} is unknown: reopen the store")
         if writing and self._readonly:
             raise StoreClosed(f"the store in {self.folder} was opened for reading only")
 
@@ -262,7 +262,7 @@ class Database:
         except lmdb.Error:
             pass  # LMDB refuses: the meta page
         self._uncertain = True
-        return Outcome.UNKNOWN, StoreUncertain(f"whether the last commit is durable is not known: {failure}")
+        return Outcome.UNKNOWN, StoreUncertain(f"the last commit may not be durable: {failure}")
 
     def _grow(self) -> bool:
         """Double the map; False at the limit. No writing transaction is open; snapshots are ended, since the map moves."""
@@ -291,7 +291,7 @@ class Database:
                 with self._gate:
                     self.check()
                     if reader.cut:
-                        raise ScanInterrupted(f"the store in {self.folder} had to grow during this scan; start it again")
+                        raise ScanInterrupted(f"the store in {self.folder} was resized during this scan; restart the scan")
                     batch = self._next_batch(reader)
                 if not batch:
                     return
@@ -334,7 +334,7 @@ class Database:
                 break
         reader.count += len(batch)
         if not batch and reader.count != reader.transaction.stat()["entries"]:
-            raise StoreDamaged(f"the store in {self.folder} is damaged: a scan found {reader.count} entries, not all there are")
+            raise StoreDamaged(f"the store in {self.folder} is damaged: a scan ended early, after {reader.count} entries")
         return batch
 
     def _end_readers(self) -> None:

@@ -61,26 +61,26 @@ def read_header(path: Path) -> Header:
             first = file.read(4096)
             magic_at = first.find(_MAGIC.to_bytes(4, sys.byteorder), 0, 64)
             if magic_at < 0 or len(first) < 256:
-                raise StoreForeign(f"{path} is no LMDB file, or its beginning is damaged")
+                raise StoreForeign(f"{path} is not an LMDB file, or its header is damaged")
             version = int.from_bytes(first[magic_at + 4 : magic_at + 8], sys.byteorder)
             if LMDB_FORMATS.get(version) != LMDB_FORMAT:
                 found = LMDB_FORMATS.get(version, f"with data version {version}")
                 raise StoreVersion(f"{path} was written by LMDB {found}; this store reads the format of LMDB {LMDB_FORMAT}")
             page_bytes = _META.unpack_from(first)[4]
             if page_bytes not in PAGE_SIZES:
-                raise StoreDamaged(f"{path} is damaged: it says that its pages have {page_bytes} bytes")
+                raise StoreDamaged(f"{path} is damaged: invalid page size of {page_bytes} bytes")
             file.seek(page_bytes)
             second = file.read(256)
             if len(second) < 256 or _META.unpack_from(second)[0] != _MAGIC:
-                raise StoreDamaged(f"{path} is damaged: its second meta page is not there")
+                raise StoreDamaged(f"{path} is damaged: its second meta page is missing")
             metas = [_META.unpack_from(page) for page in (first, second)]
             one, two = (meta[-1] for meta in metas)
             if abs(one - two) > 1:
-                raise StoreDamaged(f"{path} is damaged: its meta pages are of transactions {one} and {two}, not of two in a row")
+                raise StoreDamaged(f"{path} is damaged: its meta pages have non-consecutive transactions {one} and {two}")
             for number, (*_, flags, depth, free, entry_flags, _, entries, _, transaction) in enumerate(metas):
                 newest = _newest_free(file, free, depth, page_bytes) if free != _NOWHERE else int(entries != _NOWHERE)
                 if (flags, entry_flags) != _FLAGS or newest != transaction:
-                    raise StoreDamaged(f"{path} is damaged: its meta page {number} is not that of transaction {transaction}")
+                    raise StoreDamaged(f"{path} is damaged: its meta page {number} does not belong to transaction {transaction}")
     except OSError as error:
         raise from_os_error(error, path, "read") from error
     newer = metas[0] if one > two else metas[1]
@@ -121,7 +121,7 @@ def check_length(path: Path, header: Header) -> None:
     except struct.error:
         pass  # a tree page is cut: all pages are needed
     if size < needed * header.page_bytes:
-        raise StoreDamaged(f"{path} is damaged: it has {size} bytes, and its data end at {needed * header.page_bytes}")
+        raise StoreDamaged(f"{path} is damaged: truncated to {size} bytes, expected {needed * header.page_bytes}")
 
 
 def _pages_of(file: BinaryIO, root: int, page_bytes: int) -> int:

@@ -71,7 +71,7 @@ def lock(folder: Path) -> WriterLock:
         return WriterLock(path, 0o640)
     except LockHeld as held:
         whose = "this process" if str(held) == str(os.getpid()) else f"process {held}"
-        raise StoreBusy(f"the store in {folder} is open for writing in {whose}; a store has one writer") from None
+        raise StoreBusy(f"the store in {folder} is open for writing in {whose}; only one writer is allowed") from None
     except OSError as error:
         raise from_os_error(error, path, "lock") from error
 
@@ -112,7 +112,7 @@ def prepare(folder: Path, *, create: bool) -> bool:
     foreign = [name for name in names if name not in OURS]
     if foreign:
         shown = ", ".join(foreign[:3]) + (", ..." if len(foreign) > 3 else "")
-        raise StoreForeign(f"{folder} holds other files ({shown}) and no store; name an empty folder")
+        raise StoreForeign(f"{folder} holds other files ({shown}) and no store; use an empty folder")
     if not create:
         raise StoreMissing(f"there is no store in {folder}")
     return False
@@ -191,6 +191,6 @@ def read_identity(body: bytes | None, path: Path) -> StoreIdentity:
 def expect(identity: StoreIdentity, path: Path, *, owner: str | None, shard: int | None) -> None:
     """Raises StoreForeign if the store is another's than the caller expects (None: it does not care)."""
     if owner is not None and identity.owner != owner:
-        raise StoreForeign(f"the store in {path} belongs to {identity.owner or 'nobody'}, not to {owner}")
+        raise StoreForeign(f"the store in {path} belongs to {identity.owner or 'an unnamed owner'}, not to {owner}")
     if shard is not None and identity.shard != shard:
-        raise StoreForeign(f"the store in {path} is of shard {identity.shard}, not of shard {shard}")
+        raise StoreForeign(f"the store in {path} belongs to shard {identity.shard}, not to shard {shard}")

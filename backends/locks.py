@@ -19,7 +19,7 @@ LOCK_PAUSE_S: Final = 0.02
 
 
 class LockHeld(Exception):
-    """Raised when somebody else is the writer. It is his process id, or "unknown"."""
+    """Another writer holds the lock. The message is its process ID, or "unknown"."""
 
 
 class WriterLock:

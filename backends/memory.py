@@ -128,20 +128,20 @@ class MemoryStore(MetadataStore):
     def commit(self, writes: Sequence[Write]) -> Outcome:
         self._check_usable()
         if self._medium.term != self._term:
-            raise StoreFenced(f"term {self._medium.term} has claimed this store; this handle is of term {self._term}")
+            raise StoreFenced(f"term {self._medium.term} has claimed this store; this handle has term {self._term}")
         batch = self._freeze(writes)
         if not batch:
             return Outcome.DONE
         if self.full:
-            return self._failed(Outcome.NOT_DONE, StoreFull("there is no room in this store"))
+            return self._failed(Outcome.NOT_DONE, StoreFull("this store is full"))
         fault = self._faults.popleft() if self._faults else None
         if fault is Fault.REFUSED:
-            return self._failed(Outcome.NOT_DONE, StoreError("the store refused this commit, as it was told to"))
+            return self._failed(Outcome.NOT_DONE, StoreError("the store refused this commit (injected fault)"))
         if fault is not Fault.UNKNOWN_LOST:
             self._apply(batch)
         if fault is not None:
             self._uncertain = True
-            return self._failed(Outcome.UNKNOWN, StoreUncertain("whether this commit happened is not known, as was commanded"))
+            return self._failed(Outcome.UNKNOWN, StoreUncertain("the outcome of this commit is unknown (injected fault)"))
         self.failure = None
         return Outcome.DONE
 
@@ -223,7 +223,7 @@ class MemoryStore(MetadataStore):
         if self._closed:
             raise StoreClosed("this store has been closed")
         if self._uncertain:
-            raise StoreUncertain("the outcome of an earlier commit is not known: open the store again")
+            raise StoreUncertain("the outcome of an earlier commit is unknown: reopen the store")
 
     def _freeze(self, writes: Sequence[Write]) -> Batch:
         shapes = self._shapes

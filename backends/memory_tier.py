@@ -51,8 +51,8 @@ class MemoryTier(VolatileTier):
     def fail(self, operation: str, error: TierError | None = None, times: int = 1) -> None:
         """Let the next `times` calls of `operation` (a method of the contract) raise `error`, before they do anything."""
         if operation not in OPERATIONS:
-            raise TierRefused(f"no operation {operation!r}; there are {', '.join(OPERATIONS)}")
-        self._faults.append(_Fault(operation, error or TierIo(f"{operation} failed on command"), times))
+            raise TierRefused(f"unknown operation {operation!r}: choose one of {', '.join(OPERATIONS)}")
+        self._faults.append(_Fault(operation, error or TierIo(f"{operation} failed (injected fault)"), times))
 
     def corrupt(self, copy: CopyId, block: int = 0) -> None:
         """Turn one bit of the kept bytes of `block`, in every instance of `copy`."""

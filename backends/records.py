@@ -75,7 +75,7 @@ class RecordCodec:
         """The value of `record` under the full key `key`. Raises StoreUnfit."""
         body = self._readers[table][0] + self.shapes.freeze(table, record)
         if len(body) > RECORD_BYTES_MAX:
-            raise StoreUnfit(f"a record of {table} takes {len(body)} bytes, at most {RECORD_BYTES_MAX} are possible")
+            raise StoreUnfit(f"a record of {table} takes {len(body)} bytes; the limit is {RECORD_BYTES_MAX}")
         return seal(key, body)
 
     def decode(self, rows: Iterable[tuple[bytes, bytes]]) -> Iterator[tuple[str, Key, Any]]:
@@ -112,8 +112,8 @@ class RecordCodec:
             if migration is None:
                 whose = "an older" if version < wanted else "a newer"
                 raise StoreVersion(
-                    f"the records of {table} are those of {whose} pinfold, version {version} and not {wanted}: start that one, "
-                    "or let `pinfold restore --from-nodes` make them anew (sessions and pins end)"
+                    f"the records of {table} were written by {whose} pinfold (version {version}, expected {wanted}): run that "
+                    "release, or rebuild them with `pinfold restore --from-nodes` (ends all sessions and pins)"
                 )
             frozen = migration(frozen)
             version += 1

@@ -92,7 +92,7 @@ class Shapes:
     def __init__(self, schema: Schema, *, check: bool = True, forms: Mapping[str, tuple[Convert, Convert]] | None = None) -> None:
         for table in schema:
             if not (table.isascii() and table.isidentifier() and len(table) <= 64):
-                raise ValueError(f"{table!r} is no name for a table: at most 64 ASCII letters, digits and underscores")
+                raise ValueError(f"invalid table name {table!r}: use at most 64 ASCII letters, digits and underscores")
         self.tables: tuple[str, ...] = tuple(sorted(schema))
         self._check = check
         self._prefixes = {table: table.encode("ascii") + b"\0" for table in schema}
@@ -109,9 +109,9 @@ class Shapes:
         try:
             data = self._prefixes[table] + encode_key(key)
         except KeyError:
-            raise StoreUnfit(f"there is no table {table!r}; the schema has {', '.join(self.tables)}") from None
+            raise StoreUnfit(f"unknown table {table!r}; the schema has {', '.join(self.tables)}") from None
         if len(data) > KEY_BYTES_MAX:
-            raise StoreUnfit(f"a key of {table} takes {len(data)} bytes, at most {KEY_BYTES_MAX} are possible: {show(key)}")
+            raise StoreUnfit(f"a key of {table} takes {len(data)} bytes; the limit is {KEY_BYTES_MAX}: {show(key)}")
         return data
 
     def unkey(self, data: bytes) -> tuple[str, Key]:
@@ -123,7 +123,7 @@ class Shapes:
         if not end:
             raise StoreDamaged(f"the stored key {data.hex()} is damaged")
         shown = data[: end - 1].decode("ascii", "backslashreplace")
-        raise StoreVersion(f"the store has a table {shown!r} that this pinfold does not know; a newer one made it")
+        raise StoreVersion(f"the store has an unknown table {shown!r}, created by a newer pinfold")
 
     def freeze(self, table: str, record: Any) -> Plain:
         """`record` in a form that shares nothing mutable with it: nested tuples, or bytes. Raises StoreUnfit."""
@@ -134,7 +134,7 @@ class Shapes:
         try:
             frozen = pack(record)
             if self._check and unpack(frozen) != record:
-                raise StoreUnfit(f"this record of {table} would not come back as it is: {show(record)}")
+                raise StoreUnfit(f"this record of {table} would not round-trip: {show(record)}")
         except (PlainError, AttributeError, TypeError, ValueError) as error:
             raise StoreUnfit(f"this record of {table} cannot be stored ({error}): {show(record)}") from error
         return frozen

@@ -72,7 +72,7 @@ class Slab:
         view = memoryview(memory)
         magic, self.slots, size, name = _HEAD.unpack_from(view)
         if magic != _MAGIC:
-            raise ValueError("this memory is not laid out as this version of pinfold does it")
+            raise ValueError("the shared memory layout is incompatible with this version of pinfold")
         self.node = NodeName(name.decode())
         rows, index, room = _offsets(self.slots, size)
         self._rows = view[rows:index]

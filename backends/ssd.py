@@ -59,7 +59,7 @@ class SsdTier(FileTier):
 
     def release(self, instance: Instance) -> None:
         if not self._claimed:
-            raise TierIo(f"{instance.copy} stays until it is known whose {self._files.directory} is")
+            raise TierIo(f"cannot release {instance.copy} until the owner of {self._files.directory} is verified")
         super().release(instance)
 
     def _take_stock(self) -> None:

@@ -1,17 +1,17 @@
-"""The tier contract: what a place for block bytes promises, and the four ways in which it may fail.
+"""The storage tier interface and its errors.
 
-A tier keeps **instances**: the bytes of one copy in one place. An instance is *unsealed* while blocks arrive and can't be
-read; `verify` reads every block back and, if the manifest hash of what is really there is the expected one, *seals* it (file
-tiers publish it durably in the same call). A sealed instance is immutable and can be read until `release`. These laws hold:
+A tier stores **instances**: the data of one copy in one place. An instance is *unsealed* and unreadable while blocks arrive.
+`verify` rereads every block and *seals* the instance if the manifest hash matches (file tiers also publish it durably). A sealed
+instance is immutable and readable until `release`. Every tier guarantees:
 
-1. `load` gives back the bytes that were sealed, with checksums computed over the very buffers it returns, or it raises (BYTES-1).
-2. What is not sealed can't be read, and after a crash it is gone (COPY-1).
-3. A call that raises has not sealed, released or altered anything that was sealed.
-4. `release` of what is not there succeeds; after it, the instance is gone, and no other instance has noticed (USE-1).
-5. Returned buffers belong to the caller; given buffers are not kept.
+1. `load` returns the sealed data, with checksums computed over the returned buffers, or it raises (BYTES-1).
+2. Unsealed data is unreadable and does not survive a crash (COPY-1).
+3. A call that raises has not sealed or released anything, or altered sealed data.
+4. `release` is idempotent and affects no other instance (USE-1).
+5. Returned buffers belong to the caller, and buffers passed in are not retained.
 
-Calls about different copies may come from different threads at once; calls about one copy come one after another (the byte
-work of `bytework.py` sees to both). Tiers never wait for room and never retry: those are decisions of the node machine.
+Calls for different copies may be concurrent. `bytework.py` serializes calls for one copy. Tiers never wait for capacity and never
+retry: the node state machine makes those decisions.
 """
 
 from __future__ import annotations
@@ -30,36 +30,36 @@ from ..core.requests import Payload
 
 
 class TierError(WorldError):
-    """Raised when a tier could not do what was asked. `reason` is what the node machine is told."""
+    """Base class of storage tier failures. `reason` is reported to the node state machine."""
 
     reason: ClassVar[Reason] = Reason.FAILED
 
 
 class TierFull(TierError):
-    """Raised when there is no room: the tier's own limit, the file system's, or a quota. Nothing was written."""
+    """The tier's capacity, the file system or a quota is exhausted. Nothing was written."""
 
     reason = Reason.NO_SPACE
 
 
 class TierCorrupt(TierError):
-    """Raised when the bytes there are not the bytes that should be there. They are never returned."""
+    """The stored data failed verification. Corrupt data is never returned."""
 
     reason = Reason.CORRUPT
 
 
 class TierLost(TierError):
-    """Raised when there are no such bytes: never written, not sealed yet, released, or lost by the medium."""
+    """The data does not exist: it was never written, is not sealed yet, was released, or was lost by the medium."""
 
     reason = Reason.LOST
 
 
 class TierIo(TierError):
-    """Raised when the medium failed (EIO, a failed fsync, no permission). `definite` False: it may have happened."""
+    """The medium failed (EIO, failed fsync, permission denied). If `definite` is false, the operation may have taken effect."""
 
 
 class TierRefused(TierError):
-    """Raised when no tier of this kind could ever do it: an unknown checksum algorithm, a block index or size that is not
-    in the spec, a write to a sealed instance, a file of another format version. Nothing has changed."""
+    """The request is invalid: an unknown checksum algorithm, a block index or size outside the spec, a write to a sealed
+    instance, or an unsupported file format. Nothing was changed."""
 
 
 @define(frozen=True)
@@ -72,13 +72,13 @@ class Found:
     checksums: tuple[int, ...]
 
     def event(self, tier: Tier, *, compared: bool = True) -> InstanceFound:
-        """The local fact that the node machine takes at its start."""
+        """Return the event that reports this instance to the node state machine at startup."""
         return InstanceFound(self.copy, self.spec, self.manifest, tier, compared)
 
 
 @define(frozen=True)
 class Damage:
-    """Something under the name of `copy` that can't be used, and why, in one sentence. `release` gives its room back."""
+    """An unusable instance of `copy`, with the reason. `release` frees its space."""
 
     copy: CopyId
     sentence: str
@@ -86,93 +86,95 @@ class Damage:
 
 @define(frozen=True)
 class ScanReport:
-    """What a scan saw. Only `found` may be read; nothing in the other lists was touched, except that `removed` is gone."""
+    """The result of a scan. Only `found` is readable. The scan leaves everything but `removed` untouched."""
 
     found: tuple[Found, ...] = ()
     damaged: tuple[Damage, ...] = ()
-    """Surely wrong."""
+    """Instances that are definitely corrupt."""
     unread: tuple[Damage, ...] = ()
-    """The medium has failed: they may be whole, and can be read another time."""
+    """Instances that hit an I/O error. They may be intact and readable later."""
     refused: tuple[Damage, ...] = ()
-    """Files of another format version, whole as far as one can tell: kept for the pinfold that can read them."""
+    """Apparently intact files of another format version, kept for a release that can read them."""
     foreign: tuple[str, ...] = ()
-    """Names that are none of ours."""
+    """File names that do not belong to pinfold."""
     removed: tuple[str, ...] = ()
-    """Unpublished files of an earlier life that were deleted when the tier was opened."""
+    """Unpublished files of a previous process, deleted when the tier was opened."""
 
 
 class ByteTier(Protocol):
-    """One place for bytes. Every method may raise `TierIo`; only the errors of this module may leave a tier."""
+    """A storage tier. Every method may raise `TierIo`, and a tier may raise only `TierError` subclasses."""
 
     def write(self, instance: Instance, spec: Spec, blocks: Sequence[int], checksums: Sequence[int], data: Payload) -> None:
-        """Put `data[i]` (any C-contiguous buffer of `spec.sizes[blocks[i]]` bytes) as block `blocks[i]` of an unsealed instance.
+        """Write `data[i]` (a C-contiguous buffer of `spec.sizes[blocks[i]]` bytes) as block `blocks[i]` of an unsealed instance.
 
-        `checksums[i]` is what the writer says of it; `verify` tells which block differs. Writing a block again before it is
-        sealed replaces it. Duty: all arguments are checked before anything changes. Raises TierFull, TierRefused.
+        `checksums[i]` is the writer's checksum, which lets `verify` name a mismatching block. Rewriting a block before sealing
+        replaces it. Must validate all arguments before changing anything. Raises TierFull or TierRefused.
         """
         ...
 
     def verify(self, instance: Instance, spec: Spec, manifest: bytes) -> bytes:
-        """Read every block back, seal the instance, and return the manifest hash of what is really there: it equals `manifest`.
+        """Reread every block, seal the instance, and return the manifest hash of the stored data, which equals `manifest`.
 
-        File tiers publish durably before they return. A sealed instance is read and compared again. Raises TierCorrupt (it
-        differs; not sealed), TierLost (no such instance, or a block was never written).
+        File tiers publish durably before returning. A sealed instance is verified again. Raises TierCorrupt on a mismatch
+        (without sealing), or TierLost if the instance or a block is missing.
         """
         ...
 
     def load(self, instance: Instance, spec: Spec, blocks: Sequence[int]) -> tuple[tuple[int, ...], Payload]:
-        """`(checksums, buffers)` of `blocks` of a sealed instance, in the order asked for.
+        """Return `(checksums, buffers)` for `blocks` of a sealed instance, in the requested order.
 
-        Duty: the checksums are computed over the returned buffers and equal those that were sealed. Raises TierCorrupt,
-        TierLost, TierRefused.
+        The checksums must be computed over the returned buffers and equal the sealed ones. Raises TierCorrupt, TierLost or
+        TierRefused.
         """
         ...
 
     def release(self, instance: Instance) -> None:
-        """Let the instance go, sealed or not. One that is not there, or is there under other slots, is released already."""
+        """Delete the instance, sealed or not. Does nothing if it is missing or is stored in different slots."""
         ...
 
     def scan(self) -> ScanReport:
-        """All sealed instances. File tiers read what is on disk and verify every byte; unsealed ones are never told."""
+        """List all sealed instances. File tiers read and verify every byte on disk."""
         ...
 
     def find(self, copy: CopyId, *, verify_bytes: bool = True) -> Found:
-        """One sealed copy, as `scan` tells it; without `verify_bytes` only by what it says of itself.
+        """Look up one sealed copy, as `scan` would report it. Without `verify_bytes`, only its metadata is checked.
 
-        Raises TierLost if there is none, TierCorrupt if it is surely wrong, TierIo if it can't be read now.
+        Raises TierLost if it is missing, TierCorrupt if it is corrupt, or TierIo if it is temporarily unreadable.
         """
         ...
 
     def copies(self, sought: Sequence[CopyId] = ()) -> tuple[CopyId, ...]:
-        """Copy ids of all that takes room, sealed or not, ascending; no bytes are read (rule 8: what a steward lists).
+        """Return the IDs of all copies that occupy space, sealed or not, in ascending order, without reading their data.
 
-        Those of `sought` are looked for by name too: the list of a network file system may be some seconds old.
+        Copies in `sought` are also looked up by name, because a network file system's listing may be seconds old.
         """
         ...
 
     def close(self) -> None:
-        """Give back memory, files and locks. A second close does nothing; other calls after it raise TierRefused."""
+        """Release memory, files and locks. Idempotent. Other calls afterwards raise TierRefused."""
         ...
 
 
 class FolderTier(ByteTier, Protocol):
-    """A tier whose bytes outlive its process, in a folder that others could take for theirs, or that may be away.
+    """A persistent tier in a folder, which may be unmounted or mistakenly shared with another owner.
 
-    6. While the folder does not show its mark, every call raises `TierIo` or `TierRefused`: nothing is listed, lost or released.
+    While the folder's ownership marker is missing or wrong, every call raises `TierIo` or `TierRefused`, and nothing is listed,
+    declared lost or released.
     """
 
     def claim(self, mark: str, *, marked: bool, used: bool) -> None:
-        """From now on the folder counts only while its mark says `mark`.
+        """Require the folder's ownership marker to equal `mark` from now on.
 
-        A folder without a mark is marked if it is new, or from before marks. It is neither if it was `marked` once (then its
-        disk is away), or if it has copies and was not `used` by us. Raises TierIo for a missing mark, TierRefused for another's.
+        An unmarked folder is marked if it is new or predates markers. It is neither if it was `marked` before (its disk is
+        unmounted), or if it holds copies and was not `used` by this owner. Raises TierIo if the marker is missing, or TierRefused
+        if it names another owner.
 
-        A node claims its disk when it has heard which cluster it joins. Should: release nothing before that, but raise TierIo.
+        A node claims its disk once it knows its cluster. Until then, `release` should raise TierIo.
         """
         ...
 
     def scan(self, *, verify_bytes: bool = True) -> ScanReport:
-        """As every tier; without `verify_bytes` only names, lengths and headers are read, and blocks at each load."""
+        """List all sealed instances. Without `verify_bytes`, check only names, lengths and headers; `load` verifies blocks."""
         ...
 
 
@@ -205,7 +207,7 @@ def check_write(
     for block, buffer in zip(blocks, data, strict=True):
         view = flat(buffer)
         if view.nbytes != spec.sizes[block]:
-            raise TierRefused(f"block {block} of {instance.copy} has {view.nbytes} bytes; its spec says {spec.sizes[block]}")
+            raise TierRefused(f"block {block} of {instance.copy} has {view.nbytes} bytes; its spec requires {spec.sizes[block]}")
         views.append(view)
     return views
 
@@ -218,7 +220,7 @@ def flat(buffer: Any) -> memoryview:
             return memoryview(b"")  # a view with a zero in its shape can't be cast
         return view.cast("B")
     except TypeError as error:
-        raise TierRefused(f"a {type(buffer).__name__} is no C-contiguous buffer: {error}") from None
+        raise TierRefused(f"a {type(buffer).__name__} is not a C-contiguous buffer: {error}") from None
 
 
 def differing(blocks: Sequence[int], expected: Sequence[int | None], actual: Sequence[int]) -> list[int]:
@@ -261,7 +263,9 @@ class SlotLedger:
             if self._used.find(1, first, end) >= 0:
                 for other, many in instance.slots[:number]:
                     self._used[other : other + many] = bytes(many)
-                raise InvariantViolation("USE-1", f"slots {instance.slots} are given to {instance.copy}, and one has an owner")
+                raise InvariantViolation(
+                    "USE-1", f"slots {instance.slots} are assigned to {instance.copy}, but one is already in use"
+                )
             self._used[first:end] = b"\x01" * count
 
     def drop(self, instance: Instance) -> None:

@@ -61,11 +61,11 @@ class VolatileTier:
 
     def _put(self, instance: Instance, block: int, view: memoryview) -> None:
         """Keep a copy of the block's bytes."""
-        raise TierRefused(f"{type(self).__name__} keeps no bytes")
+        raise TierRefused(f"{type(self).__name__} stores no data")
 
     def _see(self, instance: Instance, block: int, size: int) -> Any:
         """The block's bytes in place: a buffer of `size` bytes that may not leave the tier."""
-        raise TierRefused(f"{type(self).__name__} keeps no bytes")
+        raise TierRefused(f"{type(self).__name__} stores no data")
 
     def _take(self, instance: Instance, blocks: Sequence[int], sizes: Sequence[int]) -> Payload:
         """Copies of the bytes of some blocks."""
@@ -93,12 +93,12 @@ class VolatileTier:
         holding = self._find(instance, spec)
         missing = [block for block, announced in enumerate(holding.checksums) if announced is None]
         if missing:
-            raise TierLost(f"{name_blocks(missing)} of {instance.copy} never came")
+            raise TierLost(f"{instance.copy} is incomplete: missing {name_blocks(missing)}")
         actual = self._sums(holding)
         found = manifest_hash(spec.checksum, spec.sizes, actual)
         if found != manifest:
             wrong = differing(range(len(actual)), holding.checksums, actual)
-            raise TierCorrupt(f"{instance.copy} is not what its manifest says" + (f": {name_blocks(wrong)}" if wrong else ""))
+            raise TierCorrupt(f"{instance.copy} does not match its manifest" + (f": {name_blocks(wrong)}" if wrong else ""))
         with self._lock:
             if not holding.sealed:
                 holding.checksums[:] = actual
@@ -134,7 +134,7 @@ class VolatileTier:
         for found in self.scan().found:
             if found.copy == copy:
                 return found
-        raise TierLost(f"{copy} is not here")
+        raise TierLost(f"{copy} is not in this tier")
 
     def copies(self, sought: Sequence[CopyId] = ()) -> tuple[CopyId, ...]:
         self._open()
@@ -163,18 +163,18 @@ class VolatileTier:
                 self._slots.claim(instance)
                 holding = self._held[key] = Holding(instance, spec, [None] * len(spec.sizes))
             elif holding.sealed:
-                raise TierRefused(f"{instance.copy} is sealed; it is never written again")
+                raise TierRefused(f"{instance.copy} is sealed and cannot be modified")
             elif not same_bytes(holding.spec, spec):
-                raise TierRefused(f"{instance.copy} is being written under another spec")
+                raise TierRefused(f"{instance.copy} is being written with a different spec")
         return holding
 
     def _find(self, instance: Instance, spec: Spec) -> Holding:
         self._open()
         holding = self._held.get((instance.copy, instance.slots))
         if holding is None:
-            raise TierLost(f"{instance.copy} is not here")
+            raise TierLost(f"{instance.copy} is not in this tier")
         if not same_bytes(holding.spec, spec):
-            raise TierRefused(f"{instance.copy} is here under another spec")
+            raise TierRefused(f"{instance.copy} is stored with a different spec")
         return holding
 
     def _find_sealed(self, instance: Instance, spec: Spec, blocks: Sequence[int]) -> Holding:

@@ -1,6 +1,7 @@
-"""The loops of the processes: what has arrived is stepped, committed and let out, in this order. Pure over the ports that they
-are given: time, wire, store, byte work. `pinfold/processes` and `pinfold/client` hand in real ones, `chaos/simulator` virtual
-ones, so that what a cluster of real processes does in a turn is what the simulator breaks.
+"""The event loops of the directory, node and client: step the received events, commit, then send.
+
+The clock, transport, metadata store and storage I/O are injected. `pinfold.processes` and `pinfold.client` supply real ones and
+`pinfold.chaos.simulator` virtual ones, so the simulator tests the loops that run in production.
 """
 
 from __future__ import annotations

@@ -12,9 +12,10 @@ from ..core.errors import RefusalError, WorldError, exit_code
 
 
 class CallFailed(RefusalError):
-    """Raised when a call was refused, or had no answer in time.
+    """A call was refused or timed out.
 
-    `definite`: it surely did not happen. `action`: what the configured degradation advises ("", "recompute", "refuse").
+    `refusal.reason` identifies the cause. `definite` is true if the call certainly had no effect. `action` is the advice of the
+    configured degradation mode: "", "recompute" or "refuse".
     """
 
     def __init__(self, failed: Failed) -> None:
@@ -25,7 +26,7 @@ class CallFailed(RefusalError):
 
 
 class ConnectionEnded(WorldError):
-    """Raised for calls on a connection that was closed, has died, or belongs to the parent of a forked process."""
+    """The connection is closed, has failed, or was created before a fork."""
 
     exit_code = 4
 

@@ -125,7 +125,7 @@ class ClientLoop:
     ) -> list[Answer]:
         """As `submit`, for several at once: what can be asked for all of them is asked once."""
         if not isinstance(timeout_ms, int):
-            raise TypeError(f"timeout_ms is a whole number of milliseconds, not {timeout_ms!r}")
+            raise TypeError(f"timeout_ms must be an integer number of milliseconds, got {timeout_ms!r}")
         answers = []
         with self._lock:
             self._check(closing)
@@ -192,7 +192,7 @@ class ClientLoop:
 
     def _check(self, closing: bool) -> None:
         if self._cause is not None:
-            raise ConnectionEnded(f"the connection has died: {self._cause}") from self._cause
+            raise ConnectionEnded(f"the connection has failed: {self._cause}") from self._cause
         if self._ended or (self._closed and not closing):
             raise ConnectionEnded("the connection is closed")
 

@@ -160,14 +160,14 @@ class DirectoryLoop:
         self.begun = True
         self._begun_ms = now
         self.log = self.log.bind(term=state.meta.term)
-        self.log.info("term begins", revision=state.meta.revision, groups=len(state.groups), sessions=len(state.sessions))
+        self.log.info("term started", revision=state.meta.revision, groups=len(state.groups), sessions=len(state.sessions))
 
     def _ask_store(self) -> None:
         """Raises StoreFenced if another directory has begun a later term: it leads, and what we know may be old. A commit would
         tell, but not every answer needs one; and a new term of ours would take the store back."""
         claimed = self.store.term
         if claimed > self._claimed > 0:
-            raise StoreFenced(f"term {claimed} has claimed this store since term {self._claimed}, which was ours")
+            raise StoreFenced(f"term {claimed} has claimed this store, superseding this directory's term {self._claimed}")
 
     def turn(self) -> int | None:
         """One turn. Returns the exit code if the process is to end: 0 asked to, 3 commits keep failing, 5 the store has gone back
@@ -188,7 +188,7 @@ class DirectoryLoop:
                 return 3
             self._begin_again(error)
         if self.machine.state.halted:
-            self.log.error("stopped for good", reason=self.machine.state.halted)
+            self.log.error("stopped after a fatal error", reason=self.machine.state.halted)
             return 5
         if self._host.reason and not self._inbox:
             self.log.info("ends", reason=self._host.reason)
@@ -198,7 +198,7 @@ class DirectoryLoop:
     def _note_trouble(self, reason: str) -> None:
         """A commit surely did not happen. What was held for it has not been said, and callers repeat it."""
         if not self._trouble:
-            self.log.error("takes no new groups until the store can write", reason=reason)
+            self.log.error("refusing new groups until the metadata store is writable", reason=reason)
         self._count("commits_not_done")
         self._trouble, self._trouble_until = reason, 0
         self.begun = self._tries_room = False
@@ -212,7 +212,7 @@ class DirectoryLoop:
         except (TermEnded, StoreError) as error:
             if isinstance(error, StoreFenced) or not error.definite:
                 raise
-            self.log.sparse("store", "answers only queries until the store can write", reason=self._trouble)
+            self.log.sparse("store", "serving only queries until the metadata store is writable", reason=self._trouble)
         now = self.now()
         self._trouble_until = now + max(UNSTORED_PAUSE_MS, UNSTORED_SHARE * (now - began))
 
@@ -251,7 +251,7 @@ class DirectoryLoop:
             due = self.due_ms
             self._read(TURN_MS_MAX if due is None else min(max(0, due - self.now()), TURN_MS_MAX))
         for peer in wire.unreachable():
-            self.log.debug("cannot reach", peer=peer.peer)
+            self.log.debug("peer unreachable", peer=peer.peer)
         for problem in wire.take_problems():
             self._count(f"problem_{problem.kind}")
             self.log.sparse(problem.kind, "refused a message", peer=problem.peer, detail=problem.detail)
@@ -280,7 +280,7 @@ class DirectoryLoop:
         self.figures.took("commit", self._host.clock_us() - begun_us)
         if self._trouble and self._tries_room:
             self._trouble = ""
-            self.log.info("takes new groups again")
+            self.log.info("accepting new groups again")
         self._tries_room = False
 
     def _read(self, wait_ms: int) -> None:
@@ -326,13 +326,13 @@ class DirectoryLoop:
     def _take(self, source: Peer, message: Any, now: int) -> None:
         self._count("inputs")
         if type(message) not in TAKES:
-            self._drop(source, message, "is not for a directory")
+            self._drop(source, message, "not a directory message")
         elif getattr(message, "client", source) != source:
-            self._drop(source, message, "speaks for another client")
+            self._drop(source, message, "sent on behalf of another client")
         elif isinstance(message, REPORTS) and not self._is_its_own(source, message):
-            self._drop(source, message, "speaks for another node")
+            self._drop(source, message, "sent on behalf of another node")
         elif (heard := message if self._roles is None else self._roles.at_directory(source, message)) is None:
-            self._drop(source, message, "is not for the role of its key")
+            self._drop(source, message, "not permitted for the key's role")
             if not isinstance(message, REPORTS):
                 self._answer(source, message, FORBIDDEN)
         elif self._trouble and self._is_withheld(message, now):
@@ -344,7 +344,7 @@ class DirectoryLoop:
             before = counters.get(OF_OTHERS)
             self._note(message, self.driver.handle(heard, now))
             if counters.get(OF_OTHERS) != before:
-                self.log.sparse(OF_OTHERS, "was asked for a group of another tenant, and says there is none", peer=source)
+                self.log.sparse(OF_OTHERS, "denied access to another tenant's group; reported it as unknown", peer=source)
 
     def _is_withheld(self, message: Any, now: int) -> bool:
         if not self.begun:
@@ -397,7 +397,7 @@ class DirectoryLoop:
 
     def why_not_ready(self) -> str:
         """Why it can't commit now; "" if it can."""
-        return self._trouble or ("" if self.begun else "no term has begun")
+        return self._trouble or ("" if self.begun else "no term has started")
 
     def flat(self) -> dict[str, int]:
         """All that machine, loop and wire count, and how much there is of what."""
@@ -409,7 +409,7 @@ class DirectoryLoop:
         self.figures.hear(event, ready, self._host.clock_us())
         for table, _, record in ready.persist:
             if table == NODES and record is not None:
-                said = "node lapsed" if not record.alive else "node drains" if record.draining else "node registered"
+                said = "node lease expired" if not record.alive else "node draining" if record.draining else "node registered"
                 self.log.info(said, node=record.name, incarnation=record.incarnation, peer=record.address)
         if self.log.enabled("debug") and not isinstance(event, events.Tick):
             self.log.debug("took", **fields_of(event))

@@ -92,7 +92,7 @@ class Log:
         began, count = self._told.get((event, kind), (now, 0))
         if now - began >= SPARSE_S:
             if count > SPARSE_MAX:
-                self.warning("and more of the same", said=event, kind=kind, count=count - SPARSE_MAX)
+                self.warning("similar messages suppressed", said=event, kind=kind, count=count - SPARSE_MAX)
             began, count = now, 0
         self._told[(event, kind)] = began, count + 1
         if count < SPARSE_MAX:

@@ -115,7 +115,7 @@ class NodeLoop:
         for found in report.found:
             self.step(found.event(Tier.SSD, compared=False))
         for damage in report.unread:
-            self.log.warning("copy can't be read now", copy=damage.copy, device=Tier.SSD.name, reason=damage.sentence)
+            self.log.warning("copy temporarily unreadable", copy=damage.copy, device=Tier.SSD.name, reason=damage.sentence)
             self.step(events.InstanceUnread(damage.copy, Tier.SSD))
         self._damaged = report.damaged
         if report.unread:
@@ -123,7 +123,9 @@ class NodeLoop:
         for damage in report.refused:
             self.log.warning("unreadable copy kept", copy=damage.copy, device=Tier.SSD.name, reason=damage.sentence)
         if report.foreign:
-            self.log.warning("foreign files left alone", device=Tier.SSD.name, count=len(report.foreign), first=report.foreign[0])
+            self.log.warning(
+                "unrecognized files ignored", device=Tier.SSD.name, count=len(report.foreign), first=report.foreign[0]
+            )
         self.log.info(
             "recovered",
             device=Tier.SSD.name,
@@ -140,7 +142,7 @@ class NodeLoop:
             try:
                 self._folders[self._name].release(Instance(damage.copy, Tier.SSD))
             except TierError as error:
-                self.log.warning("damaged copy left alone", copy=damage.copy, device=Tier.SSD.name, reason=str(error))
+                self.log.warning("damaged copy not released", copy=damage.copy, device=Tier.SSD.name, reason=str(error))
         self._damaged = ()
 
     def _claim(self, told: orders.OtherCluster) -> None:
@@ -153,7 +155,7 @@ class NodeLoop:
             except TierIo as error:
                 if name == told.node:
                     raise
-                self.log.warning("a store can't be used", store=name, reason=str(error))
+                self.log.warning("shared store unavailable", store=name, reason=str(error))
         self._release_damaged()
 
     def turn(self) -> int | None:
@@ -175,16 +177,16 @@ class NodeLoop:
             return None
         left = len(in_memory_alone(state))
         if left:
-            self.log.warning("groups that were in memory alone are lost", count=left)
+            self.log.warning("groups not flushed to SSD are lost", count=left)
         self.driver.hold(self.machine.end(self.now()))
         self.driver.flush()
         return 0
 
     def _tell_why_fenced(self) -> None:
         if self._incarnation:
-            self.log.error("was away for longer than its lease, and another node has its name now", incarnation=self._incarnation)
+            self.log.error("lease expired and another node has taken this name", incarnation=self._incarnation)
         else:
-            self.log.error("refused: another node has this name and lives; choose another --name", peer=self._holder)
+            self.log.error("registration refused: a live node has this name; choose another --name", peer=self._holder)
 
     # ---- one turn --------------------------------------------------------------------------------------------
 
@@ -238,7 +240,10 @@ class NodeLoop:
         self._awake_ms = now
         for peer, heard_ms in self._heard_ms.items():
             if now - heard_ms >= SILENCE_MS:
-                why = "the directory does not answer: is node.directories right, with its #KEY, and can it reach node.advertise?"
+                why = (
+                    "the directory is not responding: check node.directories and its #KEY, and that the directory can reach "
+                    "node.advertise"
+                )
                 self.log.warning(why, peer=peer, advertise=self.machine.config.address)
                 self._heard_ms[peer] = now
 
@@ -255,11 +260,11 @@ class NodeLoop:
 
     def _take(self, source: Peer, message: Any) -> None:
         if type(message) not in HANDLERS:
-            why = "is not for a node"
+            why = "not a node message"
         elif not self._may_say(source, message):
-            why = "is not for this peer to say"
+            why = "not permitted for this peer"
         elif isinstance(message, requests.HaveRead) and not all(0 < times <= READ_TIMES_MAX for _, times in message.reads):
-            why = "counts more than anybody can have read"
+            why = "implausible read count"
         elif self._roles is not None and isinstance(message, requests.NodeRequest | requests.HaveRead):
             self._serve(source, message, self._roles)
             return
@@ -281,7 +286,7 @@ class NodeLoop:
         """A request, as far as the role of its sender's key allows it."""
         heard = roles.at_node(source, message, self._tenant_of)
         if isinstance(heard, Refusal):
-            self._refuse(source, message, "refused a request", f"{heard.reason}: the key of its sender is not for that")
+            self._refuse(source, message, "refused a request", f"{heard.reason}: not permitted for the sender's key")
             if not isinstance(message, requests.HaveRead):
                 copy = getattr(message, "copy", NO_COPY)
                 refused = requests.NodeRefused(self._name, message.token, copy, heard)
@@ -322,11 +327,11 @@ class NodeLoop:
             self.figures.count("fenced.order")
         self.figures.hear(event, ready, now_us)
         if isinstance(event, events.WorkFailed):
-            self.log.sparse(event.reason.name, "byte work failed", copy=event.copy, detail=event.detail)
+            self.log.sparse(event.reason.name, "storage I/O failed", copy=event.copy, detail=event.detail)
         if isinstance(event, orders.NameTaken) and event.holder and not self._holder:
             self._holder = event.holder
             self.log.warning(
-                "waits for its name: the last node of this name may live, until its lease is over",
+                "waiting for the lease of the previous node with this name to expire",
                 peer=event.holder,
                 left_ms=event.left_ms,
             )
@@ -348,8 +353,8 @@ class NodeLoop:
     def why_not_ready(self) -> str:
         """Why it is of no use now; "" if it is."""
         if self._end_by is not None or self.machine.state.fenced:
-            return "it ends"
-        return "" if all(link.registered for link in self.machine.state.links.values()) else "the directory has not registered it"
+            return "shutting down"
+        return "" if all(link.registered for link in self.machine.state.links.values()) else "not registered with the directory"
 
     def flat(self) -> dict[str, int]:
         """All that loop and wire count, and how much there is of what."""

@@ -39,7 +39,9 @@ NOT_THERE: Final = Refusal("StaleCopy", check="copy_known")
 def check_role(role: str) -> str:
     """The role, if it is one. Raises ValueError."""
     if ROLE.fullmatch(role) is None:
-        raise ValueError(f"{role!r} is no role: directory, node:NAME, client:TENANT or admin; names have letters, digits, - _ .")
+        raise ValueError(
+            f"invalid role {role!r}: use directory, node:NAME, client:TENANT or admin (names: letters, digits, - _ .)"
+        )
     return role
 
 

@@ -20,4 +20,4 @@ class Speaker:
         try:
             self._wire.send(target, message)
         except MisuseError as error:
-            self._log.error("cannot be said", peer=target, reason=str(error))
+            self._log.error("failed to send a message", peer=target, reason=str(error))

@@ -1,9 +1,10 @@
-"""pinfold keeps block groups of an LLM's KV cache: who owns each, where it is, who uses it, how it moves.
+"""pinfold is a distributed KV cache for LLM serving.
 
-General layout: `pinfold.core` is the protocol, three deterministic machines without any I/O; `pinfold.packing` makes bytes of
-what they say; `pinfold.backends` is where things live (metadata stores, byte tiers); `pinfold.transport` is how machines talk.
-What is in this package itself is the public face: the processes, the client library and the command line. Importing it needs
-attrs and nothing else.
+Use `connect` or `connect_async` for a cluster, and `LocalCache` for a cache inside one process. Importing the package requires
+only attrs.
+
+`pinfold.core` holds the protocol as three deterministic, I/O-free state machines. `pinfold.backends` has the metadata stores and
+storage tiers, `pinfold.transport` the networking, and `pinfold.packing` the serialization.
 """
 
 from .client import Connection as Connection

@@ -1,12 +1,12 @@
-"""A whole cluster inside one process, on virtual time: the machines that production runs, over the in-process wire.
+"""A deterministic in-process cluster on virtual time, running the production state machines.
 
     cluster = EmbeddedCluster(EmbeddedConfig(nodes=("n1", "n2")))
     cluster.settle()
-    cluster.call("client/a", Call(1, PutGroup(...)))         # -> the client machine's reply
+    cluster.call("client/a", Call(1, PutGroup(...)))         # returns the client's reply
     cluster.crash_node("n1"); cluster.restart_node("n1")
-    cluster.check()                                           # every invariant, and directory against nodes
+    cluster.check()                                           # checks every invariant
 
-For embedders, tests, lessons and `pinfold replay --embedded`. Same seed and same calls: same bytes.
+Used for embedding, tests, lessons and `pinfold replay --embedded`. The same seed and calls give identical results.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ DIRECTORY = Peer("directory/0")
 
 @define(frozen=True)
 class EmbeddedConfig:
-    """What the cluster is made of. `tiers` are those of every node, `(tier, slots)`, fastest first."""
+    """Cluster configuration. `tiers` lists every node's `(tier, slots)`, fastest first."""
 
     nodes: tuple[str, ...] = ("n1",)
     tiers: tuple[tuple[Tier, int], ...] = ((Tier.DRAM, 1_024),)
@@ -56,7 +56,7 @@ class EmbeddedConfig:
 
 @define
 class Member:
-    """One machine with its driver and its place at the wire."""
+    """One state machine with its driver and transport port."""
 
     driver: Driver
     port: Port
@@ -76,7 +76,7 @@ class _Replies:
 
 
 class EmbeddedCluster(VirtualTime):
-    """See the module. `tiers_of(node name)` gives a node's byte tiers and `stores` the shared ones; without bytes by default."""
+    """The cluster. `tiers_of(node name)` supplies a node's tiers and `stores` the shared stores. By default no data is stored."""
 
     def __init__(
         self, config: EmbeddedConfig, *, store: MemoryStore | None = None,
@@ -96,7 +96,7 @@ class EmbeddedCluster(VirtualTime):
     # ---- life and death --------------------------------------------------------------------------------------
 
     def start_directory(self) -> None:
-        """From what the store has; a new term."""
+        """Start the directory from its metadata store, in a new term."""
         tables = self.store.load()
         state = Directory.load(tables) if tables.get(META) else Directory.blank(self.store.identity.store_id)
         directory = Directory(self.config.directory, state)
@@ -108,13 +108,13 @@ class EmbeddedCluster(VirtualTime):
         member.driver.flush()
 
     def crash_directory(self) -> None:
-        """Its memory is gone; the store has what was committed."""
+        """Discard the directory's memory. The metadata store keeps what was committed."""
         self.wire.remove(DIRECTORY)
         del self.members[DIRECTORY]
         self.store.reopen()
 
     def start_node(self, name: str) -> None:
-        """A new boot: volatile tiers are empty."""
+        """Start a node with empty volatile tiers."""
         boot = self.boots[name] = self.boots.get(name, 0) + 1
         rooms = tuple(TierRoom(tier, slots) for tier, slots in self.config.tiers)
         stores = tuple(spec.name for spec in self.config.directory.stores)
@@ -159,7 +159,7 @@ class EmbeddedCluster(VirtualTime):
         self.members[config.client] = member
 
     def remove_client(self, client: str) -> None:
-        """The client dies as it is: its holds end with its lease."""
+        """Crash a client. Its holds are released when its lease expires."""
         self.wire.remove(client)
         del self.members[client]
 
@@ -208,11 +208,11 @@ class EmbeddedCluster(VirtualTime):
     # ---- calls -----------------------------------------------------------------------------------------------
 
     def tell(self, client: str, event: Any) -> None:
-        """Give a client machine an event (`Call`, `CancelCall`)."""
+        """Deliver an event (`Call`, `CancelCall`) to a client."""
         self._step(self.members[client], event)
 
     def call(self, client: str, op: Any, timeout_ms: int = 10_000) -> calls.Done | calls.Failed:
-        """One call to its end; time passes only as far as it must."""
+        """Run one call to completion, advancing virtual time only as needed."""
         member = self.members[client]
         number = self.steps
         self._step(member, calls.Call(number, op, timeout_ms))
@@ -225,7 +225,7 @@ class EmbeddedCluster(VirtualTime):
                     return message
             later = self.next_ms()
             if later is None:
-                raise WorldError(f"call {number} has no answer, and nothing will ever happen again")
+                raise WorldError(f"deadlock: call {number} has no response and no events are pending")
             self.now = later
 
     # ---- looking ---------------------------------------------------------------------------------------------
@@ -246,7 +246,7 @@ class EmbeddedCluster(VirtualTime):
         return machine
 
     def check(self) -> None:
-        """Every invariant of every machine, and that the store gives back what the directory has (DUR-1)."""
+        """Check all invariants, and that the metadata store matches the directory's state (DUR-1)."""
         invariants.check_all(self.state, self.config.directory)
         for member in self.members.values():
             if isinstance(member.machine, Node):
@@ -257,7 +257,7 @@ class EmbeddedCluster(VirtualTime):
                 raise InvariantViolation("DUR-1", f"{table} in the store differ from those in memory")
 
     def findings(self) -> list[Finding]:
-        """What does not add up between directory and nodes. Empty at quiescence."""
+        """Return inconsistencies between the directory and the nodes. Empty at quiescence."""
         nodes = {
             NodeName(member.machine.config.name): member.machine.inventory()
             for member in self.members.values()

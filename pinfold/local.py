@@ -1,14 +1,10 @@
-"""A cache in one process: directory, node and client in one thread, without sockets, with the calls of a connection.
+"""An in-process cache: the directory, a node and a client run in one thread, without sockets.
 
     with pinfold.LocalCache(dram="1GiB") as cache:
         cache.put_cache(key, blocks)
         got = cache.get_cache(key)
 
-    caller --submit--> [ client -> directory and node, until nobody has more to say -> client ] --future--> caller
-
-The loops are those of the processes (`loops/`), and so is all that they promise. With `ssd` and `path`, what memory has no room
-for lies on disk; it is there again when the same folder is opened once more, and so is what was in memory at the end.
-Needs attrs, and for a disk what `pinfold[lmdb,tiers]` brings.
+It runs the same event loops as the servers (`loops/`) and gives the same guarantees.
 """
 
 from __future__ import annotations
@@ -59,16 +55,21 @@ NODE: Final = Peer("node/local")
 READY_S: Final = 30.0
 """Reading the headers of a large disk takes time."""
 CLOSE_MS: Final = 60_000
-"""How long a close may take to write to disk what is in memory alone."""
+"""Time allowed for flushing memory to disk on close."""
 ROUNDS_MAX: Final = 1_000
 
 
 class LocalCache(Connection):
-    """See the module. `dram`, `ssd`, `hbm`: how much of each, `"10GiB"` or a number of bytes. `path`: the folder of the disk
-    tier; `device`: where the HBM tier is, as torch names it.
+    """An in-process cache with all the methods of `Connection`. It needs no server.
 
-    `settings`: any other key of `pinfold config show`, as `{"directory.eviction": "lfu"}`; `config` as for `connect`. `open_disk`
-    makes the disk tier of its folder: give another one for a tier of your own. Raises ConfigError, StoreError, TierError.
+    - `dram`, `ssd`, `hbm`: tier capacities, as `"10GiB"` or a number of bytes.
+    - `path`: the folder of the SSD tier, which requires `pinfold[lmdb,tiers]`. Reopening it restores the cache.
+    - `device`: the torch device of the HBM tier.
+    - `settings`: any other settings, such as `{"directory.eviction": "lfu"}`.
+    - `open_disk`: builds the disk tier for a folder. Pass a factory to use a custom tier.
+    - `config`: as for `connect`.
+
+    Raises ConfigError, StoreError or TierError.
     """
 
     def __init__(
@@ -77,7 +78,7 @@ class LocalCache(Connection):
         open_disk: Callable[[Path], FolderTier] = disk_of_a_node, **config: Any,
     ) -> None:  # fmt: skip
         if bool(ssd) != (path is not None):
-            raise ValueError("a disk tier needs both: `ssd` says how much, `path` where")
+            raise ValueError("a disk tier needs both `ssd` (its capacity) and `path` (its folder)")
         values = {
             "node.name": "local", "node.hbm": _size(hbm), "node.device": device, "node.dram": _size(dram), "node.ssd": _size(ssd),
             "directory.grace": "100ms",
@@ -87,7 +88,7 @@ class LocalCache(Connection):
         super().__init__(start(DIRECTORY, lambda identity: _Wire(Peer(identity), loaded, folder, open_disk), config))
 
     def close(self, *, timeout_ms: int = CLOSE_MS) -> None:
-        """With a disk tier, write down what is in memory alone. Then all is over."""
+        """Flush memory to the disk tier, if there is one, and shut down."""
         super().close(timeout_ms=timeout_ms)
 
 
@@ -182,7 +183,9 @@ class _Wire(_Port):
         def open_store() -> MetadataStore:
             """Records are not kept: they are made anew from what the disk tier has. Only the numbers have to go on."""
             kept = MemoryStore(RECORD_TYPES, check=False) if path is None else _numbers(path / "directory")
-            return CeilingStore(kept, tell=lambda reason: log.sparse("ceiling", "cannot write the next numbers", reason=reason))
+            return CeilingStore(
+                kept, tell=lambda reason: log.sparse("ceiling", "failed to persist the next revision range", reason=reason)
+            )
 
         made: Any = _Port(DIRECTORY, ports)
         store = open_store()
@@ -240,7 +243,7 @@ class _Wire(_Port):
         until, links = time.monotonic() + READY_S, self._directory.machine.state.links
         while not any(link.ready for link in links.values()):
             if time.monotonic() > until:
-                raise WorldError("the cache's own node is not ready in time")
+                raise WorldError("timed out waiting for the cache's node to start")
             self._turns()
             self._wait(10)
 
@@ -280,9 +283,9 @@ class _Wire(_Port):
         try:
             code = turn()
         except TermEnded as error:
-            raise WorldError(f"the cache has ended: {error}") from error
+            raise WorldError(f"the cache has stopped: {error}") from error
         if code is not None and not self._host.reason:
-            raise WorldError(f"the cache has ended with code {code}")
+            raise WorldError(f"the cache has stopped with exit code {code}")
 
     def _wait(self, most_ms: int) -> bool:
         """For a caller, for byte work, or until a machine is due. Whether a caller has rung."""
@@ -332,4 +335,4 @@ def _numbers(path: Path) -> MetadataStore:
     try:
         return LmdbStore(path, RECORD_TYPES, owner="directory/0", versions=FORMAT)
     except StoreBusy as error:
-        raise StoreBusy(f"{error}: `pinfold up` and `pinfold.connect` share a cache between processes") from None
+        raise StoreBusy(f"{error}: to share a cache between processes, use `pinfold up` and `pinfold.connect`") from None

@@ -1,9 +1,8 @@
-"""How machines talk: the envelope, its encoding, and the wires that carry it.
+"""Message transport between clients, nodes and the directory.
 
-General layout: `base` has the interface of a wire, its limits and errors; `envelope` is what travels, and its type tag
-selects the decoder; `codec` turns it into bytes and back, and refuses bad bytes with a typed error; `inproc` is a
-deterministic wire with seeded loss, duplication, reordering and delay; `zmq` is the real one. Behind it: `sockets` has
-ZeroMQ itself, `links` the states of a connection, `queues` the bounded tables, `polled` the owner thread and its doors
-for others, `landing` the way of received frames into memory that is already there. Each heavy library is imported in one
-module.
+`base` defines the transport ("wire") interface, its limits and its errors. `envelope` and `codec` define and validate the wire
+format. `zmq` is the network transport. `inproc` is a deterministic one with seeded loss, duplication, reordering and delay.
+
+Behind `zmq`, `sockets` wraps ZeroMQ, `links` tracks connection state, `queues` holds the bounded queues, `polled` handles
+cross-thread access, and `landing` copies received frames into existing buffers.
 """

@@ -48,59 +48,59 @@ Buffer = bytes | bytearray | memoryview
 
 
 class BadBytes(PeerError):
-    """Raised when frames are no envelope, or their plain form doesn't fit the type tag. The sender's fault; drop it."""
+    """A peer sent a malformed message. The message is dropped."""
 
 
 class UnknownType(PeerError):
-    """Raised when the type tag names no message of this protocol version. Drop it; a newer peer may have sent it."""
+    """The message type is unknown in this protocol version, possibly because the peer is newer. The message is dropped."""
 
 
 class Oversize(PeerError):
-    """Raised when a frame, a message or a count is above its limit, before anything is allocated for it."""
+    """A frame, message or count exceeds its limit. It is rejected before memory is allocated."""
 
 
 class WrongVersion(PeerError):
-    """Raised when a peer speaks another protocol version. Upgrade the older of the two."""
+    """A peer uses an incompatible protocol version. Upgrade the older side."""
 
 
 class WrongStore(PeerError):
-    """Raised when a peer belongs to another store: an address was reused, or a configuration names the wrong cluster."""
+    """A peer belongs to another metadata store: an address was reused, or the configuration points to the wrong cluster."""
 
 
 class WrongSource(PeerError):
-    """Raised when a connection speaks for a peer whose connection it isn't."""
+    """A message claims a sender that does not own the connection."""
 
 
 class UnknownKey(PeerError):
-    """Raised when a connection has a key that is not on the list, or none where one is needed. `pinfold keys` has the list."""
+    """Authentication failed: the access key is missing or not on the allowlist. See `pinfold keys`."""
 
 
 class CannotBind(WorldError):
-    """Raised when a server can't listen at the address it was given. Choose another, or port 0."""
+    """A server cannot listen on its address. Choose another address, or port 0."""
 
 
 class CannotConnect(WorldError):
-    """Raised when a connection can't even be attempted: the endpoint is no address, or the process has no sockets left."""
+    """A connection cannot be attempted: the endpoint is invalid, or the process has run out of sockets."""
 
     exit_code = 4
 
 
 class IdentityTaken(WorldError):
-    """Raised in the later of two clients with one identity, when the earlier is still connected. End one, or rename it."""
+    """Another client with the same identity is still connected. Stop or rename one of them."""
 
     exit_code = 5
 
 
 class WireBusy(WorldError):
-    """Raised by `post` when the posted messages have reached their limit. Nothing was queued; post again later."""
+    """The queue of posted messages is full. The message was not queued; retry later."""
 
 
 class WireClosed(WorldError):
-    """Raised by every call on a wire that was closed, also by another thread. Nothing more leaves."""
+    """The transport has been closed, possibly by another thread."""
 
 
 class MisuseError(PinfoldError):
-    """Raised for a bug of the caller: a socket touched from a foreign thread or a forked process, a value that can't travel."""
+    """A caller bug: a socket was used from another thread or a forked process, or a value cannot be serialized."""
 
 
 @define
@@ -117,95 +117,95 @@ class Problem:
 
 @define(frozen=True)
 class Limits:
-    """Every bound of the package, in one place. Both ends of a wire need not agree: each enforces its own."""
+    """Transport limits. Each end of a connection enforces its own, so they need not agree."""
 
     head_bytes_max: int = 4 * MIB
-    """An envelope: all of a message but a large payload."""
+    """Maximum size of an envelope: a message without its large payload."""
     frame_bytes_max: int = 64 * MIB
-    """Any one frame; the socket drops a peer that announces more. Also the largest block."""
+    """Maximum size of a frame, and therefore of a block. A peer that announces more is disconnected."""
     message_bytes_max: int = 256 * MIB
-    """The payload of one message."""
+    """Maximum payload of one message."""
     blocks_max: int = 65_536
-    """Blocks in one message."""
+    """Maximum blocks in one message."""
     name_chars_max: int = 256
-    """A peer's name or address, a store id."""
+    """Maximum length of a peer name, address or store ID."""
     frame_bytes: int = MIB
-    """What a frame of small blocks is filled up to: larger frames are slower, smaller ones cost a message each."""
+    """Target size of a frame of small blocks. Larger frames are slower, and smaller ones add per-message overhead."""
     parcel_bytes: int = 64 * KIB
-    """Messages for one peer leave together up to this size. A larger payload travels in frames of its own."""
+    """Messages to one peer are batched up to this size. A larger payload is sent in separate frames."""
     parcel_messages_max: int = 256
-    """And up to this number."""
+    """Maximum messages in one batch."""
     small_block_bytes: int = 512 * KIB
-    """Blocks below this share frames; others get a frame each."""
+    """Blocks below this size share frames. Larger blocks get one frame each."""
 
     outbox_messages_max: int = 1_024
-    """Messages that wait for one peer."""
+    """Maximum messages queued for one peer."""
     outbox_bytes_max: int = 512 * MIB
-    """Bytes that wait for one peer."""
+    """Maximum bytes queued for one peer."""
     outboxes_bytes_max: int = 1_024 * MIB
-    """Bytes that wait for all peers of one wire; above, the peer for which most waits loses what waits for it."""
+    """Maximum bytes queued for all peers. Above it, the largest queue is dropped."""
     untaken_bytes_max: int = 4 * MIB
-    """Bytes in large frames that a server gives to ZeroMQ for one client before the client has taken them."""
+    """Maximum bytes of large frames that a server hands to ZeroMQ for one client before the client receives them."""
     socket_frames: int = 128
     """High-water mark of each ZeroMQ pipe, each way, in messages (of one frame of payload at most)."""
     assembly_bytes_max: int = 1_024 * MIB
-    """Payload of messages of which some frames have not arrived, over all peers of one wire."""
+    """Maximum payload of partially received messages, across all peers."""
     assembly_ms: int = 30_000
     """How long an incomplete message is kept."""
     clients_max: int = 4_096
-    """Peers with a seat at one server."""
+    """Maximum peers connected to one server."""
     links_max: int = 256
-    """Connections that one wire has made to servers."""
+    """Maximum outgoing connections of one client or server."""
     link_idle_ms: int = 600_000
-    """A connection is closed after so long without a message either way."""
+    """Idle timeout of a connection."""
     posts_max: int = 4_096
     """Messages posted by other threads and not yet sent."""
     poll_batch: int = 256
-    """ZeroMQ messages taken from one socket in one turn of the loop."""
+    """Maximum ZeroMQ messages read from one socket per loop iteration."""
     turn_ms: int = 20
-    """No further message is taken from a socket in a turn that has lasted so long: a few long ones could fill seconds."""
+    """Time budget for reading from a socket in one loop iteration."""
     stranger_bytes_max: int = 4 * KIB
-    """A message of a peer that has not greeted; a longer one is not even decoded."""
+    """Maximum message size before the handshake. A longer message is not decoded."""
     guests_ms: int = 250
-    """How often a server with a key looks who may come."""
+    """Interval at which a server with authentication rechecks the allowlist."""
     guests_wait_ms: int = 500
-    """How long a node lets an unknown key wait while it asks its directory: the key may be a new one."""
+    """How long a node holds a connection with an unknown key while it refreshes the allowlist from the directory."""
     stranger_ms: int = 10_000
-    """A connection to a server is closed if nobody has greeted on it for so long."""
+    """A server closes a connection that has sent no handshake for this long."""
     problems_max: int = 256
-    """Problems kept until somebody takes them; older ones go, their counters stay."""
+    """Maximum transport problems buffered for logging. Older ones are dropped but stay counted."""
 
     connect_ms: int = 2_000
-    """A peer counts as unreachable if no connection is made, or no greeting answered, in this time; attempts go on."""
+    """A peer is reported unreachable if connecting or the handshake takes this long. Attempts continue."""
     plain_ms: int = 250
-    """A server's port beside ZeroMQ's is not tried for longer: a firewall may close it."""
+    """Timeout for connecting to a server's direct TCP port, which a firewall may block."""
     greet_again_ms: int = 250
-    """Between two greetings on one connection."""
+    """Interval between handshake attempts on one connection."""
     clash_patience_ms: int = 4_000
-    """How long a client goes on greeting after `IdentityTaken`: its crashed predecessor may still look connected."""
+    """How long a client retries the handshake after `IdentityTaken`. Its crashed predecessor may still appear connected."""
     heartbeat_ms: int = 3_000
-    """A server that has said nothing for so long is greeted again."""
+    """A server that has been silent for this long is probed with a new handshake."""
     heartbeat_timeout_ms: int = 10_000
-    """A server that does not answer that for so long counts as unreachable. Its loop answers, so a busy one needs time."""
+    """A server that does not answer the probe within this time is unreachable. A busy event loop delays the response."""
     handshake_ms: int = 3_000
-    """A connection on which ZeroMQ's own first words are not exchanged in this time is closed."""
+    """Timeout of ZeroMQ's own handshake."""
     untaken_ms: int = 30_000
-    """A connection is closed when the other machine has taken nothing of what was sent for so long."""
+    """A connection is closed when the remote host has accepted no sent data for this long."""
     linger_ms: int = 500
-    """How long `close` waits for messages to leave, in each of its two stages."""
+    """How long `close` waits for queued messages to be sent, in each of its two stages."""
 
     in_flight_max: int = 100_000
-    """Messages inside an in-process wire."""
+    """Maximum messages in flight in the in-process transport."""
 
     def __attrs_post_init__(self) -> None:
         if not self.frame_bytes <= self.frame_bytes_max <= self.message_bytes_max <= self.outbox_bytes_max:
-            raise ValueError("limits must rise: frame_bytes, frame_bytes_max, message_bytes_max, outbox_bytes_max")
+            raise ValueError("limits must satisfy frame_bytes <= frame_bytes_max <= message_bytes_max <= outbox_bytes_max")
         if self.outbox_bytes_max > self.outboxes_bytes_max:
-            raise ValueError("one outbox must fit what all may hold")
+            raise ValueError("outbox_bytes_max must not exceed outboxes_bytes_max")
         if self.message_bytes_max > self.assembly_bytes_max or self.head_bytes_max > self.frame_bytes_max:
-            raise ValueError("a message must fit the assembly, and a head must fit a frame")
+            raise ValueError("a message must fit assembly_bytes_max, and head_bytes_max must fit frame_bytes_max")
         if 2 * self.parcel_bytes > self.head_bytes_max:
-            raise ValueError("a small payload must leave half of an envelope to its message")
+            raise ValueError("parcel_bytes must not exceed half of head_bytes_max")
         if self.small_block_bytes > self.frame_bytes:
             raise ValueError("small blocks must fit a frame")
 

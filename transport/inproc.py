@@ -43,9 +43,9 @@ class Faults:
 
     def __attrs_post_init__(self) -> None:
         if not all(0.0 <= chance <= 1.0 for chance in (self.loss, self.duplicate, self.reorder)):
-            raise ValueError("chances are from 0 to 1")
+            raise ValueError("probabilities must be between 0 and 1")
         if not 0 <= self.delay_ms[0] <= self.delay_ms[1] or self.reorder_ms < 0:
-            raise ValueError("delays are not negative, the least first")
+            raise ValueError("delays must be non-negative, with the minimum first")
 
 
 PERFECT = Faults()
@@ -144,7 +144,7 @@ class InprocWire:
     def port(self, name: str, handler: Handler | None = None) -> Port:
         """Register a peer. Raises `MisuseError` when the name is taken: each of two such peers would get some of the messages."""
         if name in self._ports:
-            raise MisuseError(f"{name} has a port already")
+            raise MisuseError(f"{name} already has a port")
         port = self._ports[name] = Port(self, Peer(name), handler)
         return port
 
@@ -282,7 +282,7 @@ class InprocWire:
         count = 0
         while (delivery := self.deliver_next(now_ms)) is not None:
             if count >= deliveries_max:
-                raise MisuseError(f"{count} deliveries by {now_ms} ms and no end")
+                raise MisuseError(f"no quiescence after {count} deliveries at {now_ms} ms")
             count += 1
             handler = self._ports[delivery.target].handler
             if handler is None:

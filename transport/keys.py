@@ -38,7 +38,7 @@ def raw_of(key: str) -> bytes:
     """The 32 bytes of a key. Raises ValueError."""
     raw = urlsafe_b64decode(f"{key}=")
     if len(raw) != 32 or text_of(raw) != key:
-        raise ValueError(f"{key!r} is no key")
+        raise ValueError(f"{key!r} is not a valid access key")
     return raw
 
 

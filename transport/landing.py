@@ -46,7 +46,7 @@ class _Pinned:
         try:
             _get_buffer(buffer, ctypes.byref(self._raw), flags)
         except (BufferError, TypeError) as error:
-            raise MisuseError(f"can't land on or from {type(buffer).__name__}: {error}") from error
+            raise MisuseError(f"cannot copy to or from {type(buffer).__name__}: {error}") from error
         self.address: int = self._raw.buf or 0
         self.length: int = self._raw.len
 

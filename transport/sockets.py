@@ -42,7 +42,7 @@ _FRAMES_MAX: Final = 2
 
 
 class NoRoute(Exception):
-    """Raised when no connection has this route any more. Stays inside this package."""
+    """The connection for this route no longer exists. Internal to this package."""
 
 
 # ---- one context per process ---------------------------------------------------------------------------------
@@ -88,7 +88,7 @@ _contexts = _Contexts()
 def new_key() -> KeyPair:
     """A key that nobody else has. Raises WorldError where ZeroMQ was built without them."""
     if not zmq.has("curve"):
-        raise WorldError("this ZeroMQ was built without CURVE, and can't have keys")
+        raise WorldError("authentication needs CURVE, but this ZeroMQ was built without it")
     public, secret = zmq.curve_keypair()
     return KeyPair(text_of(of_z85(public)), text_of(of_z85(secret)))
 
@@ -171,7 +171,7 @@ class _Ends:
             self.socket: _Socket = contexts.acquire().socket(kind)
         except zmq.ZMQError as error:
             contexts.release()
-            raise failure(f"no socket: {error}") from error
+            raise failure(f"cannot create a socket: {error}") from error
         _configure(self.socket, limits)
         self.monitor: _Socket | None = None
         self.used: Callable[[Any], object] = id
@@ -237,8 +237,8 @@ class Dealer(_Ends):
     )  # fmt: skip
 
     _REFUSED: Final[dict[int, str]] = {
-        zmq.EVENT_HANDSHAKE_FAILED_AUTH: "it does not let our key in",
-        zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL: "it is no server of ours, or has a key that its address does not tell",
+        zmq.EVENT_HANDSHAKE_FAILED_AUTH: "authentication failed: the server rejected the access key",
+        zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL: "handshake failed: not a pinfold server, or #KEY is missing or wrong",
     }
 
     def __init__(self, endpoint: str, route: bytes, limits: Limits, key: KeyPair | None = None) -> None:
@@ -331,7 +331,7 @@ class Router(_Ends):
         try:
             fcntl.flock(self._lock_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError as error:
-            raise OSError(errno.EADDRINUSE, "another server listens there") from error
+            raise OSError(errno.EADDRINUSE, "the address is in use by another server") from error
 
     def accepted(self, now_ms: int) -> None:
         """Take note of connections that have come and gone."""

@@ -36,7 +36,7 @@ class VirtualTime(ABC):
         """A machine makes a step. Raises `InvariantViolation` (LIVE-1)."""
         self.steps += 1
         if self.steps - self._begun > self.STEPS_MAX:
-            raise InvariantViolation("LIVE-1", f"{self.STEPS_MAX} steps at one instant: the machines talk in circles")
+            raise InvariantViolation("LIVE-1", f"livelock: {self.STEPS_MAX} steps without time advancing")
 
     def next_ms(self) -> int | None:
         return min((at for at in self._instants() if at > self.now), default=None)

@@ -1,11 +1,10 @@
-"""The client machine: an engine's side of the protocol. One door, `step(event, now) -> Ready`.
+"""The client state machine: sessions, retries, routing and deadlines, driven by `step(event, now) -> Ready`.
 
-    event -> one of: take the call in | pass an answer to who waits for it | note that a peer is away
-          -> news are heard by the calls' own functions -> timers that are due -> numbers for what is queued -> alarm
+A step handles the event, advances the affected calls, fires due timers, assigns sequence numbers and sets the next alarm.
 
-It promises: each call is answered exactly once and by its deadline (ANSWER-1); each command happens at most once, and
-exactly once if it is answered `Done` (ONCE-1); what a failed call had taken is given back (HOLD-1); no answer older than
-one that was used is believed (LIN-1); a stale route costs a bounded number of attempts (ROUTE-1).
+Each call gets exactly one response, by its deadline (ANSWER-1). A command is applied at most once, and exactly once if the
+response is `Done` (ONCE-1). A failed call releases its holds (HOLD-1). Responses older than one already used are ignored (LIN-1).
+A stale route costs a bounded number of attempts (ROUTE-1).
 """
 
 from __future__ import annotations
@@ -39,18 +38,18 @@ from .wire import DIRECTORY, News, Turn
 
 
 class Client:
-    """State, configuration, and the door."""
+    """The client state machine, with its state and configuration."""
 
     def __init__(self, config: ClientConfig, state: ClientState | None = None) -> None:
         self.config = config
         self.state = fresh(config) if state is None else state
 
     def copy(self) -> Client:
-        """An independent machine in the same state."""
+        """Return an independent state machine in the same state."""
         return Client(self.config, self.state.copy())
 
     def step(self, event: ClientEvent, now: int) -> Ready:
-        """`now` in milliseconds of the caller's monotonic clock."""
+        """Apply one event and return its effects. `now` is the caller's monotonic clock, in ms."""
         turn = Turn(self.state, self.config, now)
         if isinstance(event, a.Answered):
             wire.note_answer(turn, DIRECTORY)
@@ -130,7 +129,7 @@ def _refuse(turn: Turn, event: Call) -> Refusal | None:
     refuse a call that only gives back: it waits for the breaker, or goes on in the background."""
     state, config, op = turn.state, turn.config, event.op
     if event.timeout_ms < 0:
-        return Refusal("BadRequest", "a negative timeout")
+        return Refusal("BadRequest", "the timeout must not be negative")
     gives_back = isinstance(op, CloseSessionOp) or (isinstance(op, Do) and numbers.gives_back(op.body))
     if state.session.phase is SessionPhase.CLOSING:
         return Refusal("SessionEnded", "the session is being closed")
@@ -161,13 +160,13 @@ def _breaker(turn: Turn, op: Any) -> Refusal | None:
     if isinstance(op, ReadRoute):
         target = op.route.address
         if not target:
-            return Refusal("Unreadable", f"{op.route.node} is a store: nobody answers reads there")
+            return Refusal("Unreadable", f"{op.route.node} is a shared store, which cannot be read directly")
     elif isinstance(op, AskNode):
         target = op.target
     until = wire.held_until(turn, target)
     if not until:
         return None
-    return Refusal("BreakerOpen", f"{turn.peer(target)} does not answer", retry_after_ms=until - turn.now)
+    return Refusal("BreakerOpen", f"{turn.peer(target)} is not responding", retry_after_ms=until - turn.now)
 
 
 def _cancel(turn: Turn, event: CancelCall) -> None:

@@ -21,9 +21,9 @@ def start(turn: Turn, record: CallRecord) -> None:
     if isinstance(op, Do):
         items = op.body.items if isinstance(op.body, c.Batch) else (op.body,)
         if not items or any(isinstance(item, c.Cancel) for item in items):
-            give_up(turn, record, Refusal("BadRequest", "an empty batch, or a Cancel, which is the machine's own"))
+            give_up(turn, record, Refusal("BadRequest", "a batch must not be empty, and Cancel is reserved for internal use"))
         elif _was_lost(turn, op.body):
-            give_up(turn, record, Refusal("HoldLost", "a renewal of the session has told so"))
+            give_up(turn, record, Refusal("HoldLost", "reported by a session keepalive"))
         else:
             numbers.submit(turn, turn.update(record, step="do").call, "do", op.body)
     elif isinstance(op, Ask):

@@ -1,7 +1,7 @@
-"""What an application asks of the client machine, and what it is answered: exactly one `Reply` per `Call` (ANSWER-1).
+"""Operations of the client state machine and their results. Each `Call` gets exactly one `Reply` (ANSWER-1).
 
-A call is one operation with a deadline. `Do` is one numbered command, `Ask` one query; `GetGroup` and `PutGroup` take
-several steps of both kinds and talk to nodes as well; they never leave a hold behind when they fail.
+A call is one operation with a deadline. `Do` sends one command and `Ask` one query. `GetGroup` and `PutGroup` combine several of
+them with node requests, and release their holds if they fail.
 
     Call(7, GetGroup(group), timeout_ms=1000)  ->  Reply(7, Done(GotGroup(...)))
                                                or  Reply(7, Failed(Refusal("Unreadable"), definite=True))
@@ -21,7 +21,7 @@ from ..ids import CopyId, GroupId, HoldId, MovePolicy, NodeName, Peer, Tier
 from ..requests import AbortWrite, NodeStat, Payload
 
 CallId = str | int
-"""The caller's name for a call; comes back as `Reply.target`. Unique among the calls that have no answer yet."""
+"""The caller's ID for a call, returned as `Reply.target`. Must be unique among calls in flight."""
 
 
 # ---- operations ----------------------------------------------------------------------------------------------
@@ -29,16 +29,16 @@ CallId = str | int
 
 @define
 class Do:
-    """One numbered command, exactly once. `Done.value` is the directory's answer. `Cancel` is the machine's own: refused."""
+    """Apply one command exactly once. `Done.value` is the directory's response. `Cancel` is internal and is refused."""
 
     body: Body | Batch
 
 
 @define
 class Ask:
-    """One query; its `client` and `token` are filled in. `Done.value` is the answer.
+    """Send one query, with `client` and `token` filled in. `Done.value` is the response.
 
-    An `Await` is asked in slices until it ends, until its own `timeout_ms`, or (0) until shortly before the call's deadline.
+    An `Await` is long-polled until it completes or its `timeout_ms` passes (if 0, until shortly before the call's deadline).
     """
 
     query: Query
@@ -46,7 +46,7 @@ class Ask:
 
 @define
 class AskNode:
-    """One request to a node; `client` and `token` are filled in. `Done.value` is its answer."""
+    """Send one request to a node, with `client` and `token` filled in. `Done.value` is the response."""
 
     target: Peer
     request: NodeStat | AbortWrite
@@ -68,12 +68,12 @@ class PutGroup:
     request: str = ""
     keep_pin: bool = False
     begun: Created | Joined | Exists | None = None
-    """What `BeginGroup` has given: the blocks have been written by `WriteBlocks`, and only the end is missing."""
+    """The result of `BeginGroup`, if `WriteBlocks` has already written the blocks and only sealing remains."""
 
 
 @define
 class BeginGroup:
-    """Become the writer of a group whose blocks come one after the other. `Done.value` is `Created`, `Joined` or `Exists`."""
+    """Start a streaming write. `Done.value` is `Created`, `Joined` or `Exists`."""
 
     spec: Spec
     node: NodeName = NodeName("")
@@ -84,7 +84,7 @@ class BeginGroup:
 
 @define
 class WriteBlocks:
-    """Write some blocks of the group that `BeginGroup` has begun. `Done.value` is `Written`."""
+    """Write some blocks of a group started by `BeginGroup`. `Done.value` is `Written`."""
 
     begun: Created
     blocks: tuple[int, ...]
@@ -94,11 +94,10 @@ class WriteBlocks:
 
 @define
 class GetGroup:
-    """Read by a known route, or ask the directory for one first. `Done.value` is a `GotGroup`. `blocks` () means all.
+    """Read a group using a cached route, or look one up first. `Done.value` is a `GotGroup`. Empty `blocks` means all.
 
-    Only `keep_pin` takes a PIN, and a `policy` other than SOURCE: whoever wants to wait for a move, or to end it.
-
-    If all blocks are read, the node's checksums are verified against the record's manifest hash.
+    A pin is taken only with `keep_pin` or a `policy` other than SOURCE. If all blocks are read, the node's checksums are verified
+    against the group's manifest hash.
     """
 
     group: GroupId
@@ -111,7 +110,7 @@ class GetGroup:
 
 @define
 class ReadRoute:
-    """Read by a route on which the caller has a PIN. `Done.value` is a `GotGroup` without hold. A stale route fails."""
+    """Read using a route that the caller has pinned. `Done.value` is a `GotGroup` without a hold. A stale route fails."""
 
     route: Route
     blocks: tuple[int, ...] = ()
@@ -119,8 +118,8 @@ class ReadRoute:
 
 @define
 class CloseSessionOp:
-    """End the session and the holds that it took, or `everything` that its name has. `Done.value` is `SessionClosed` (session 0:
-    there was none)."""
+    """Close the session and release its holds, or with `everything` all holds of its name. `Done.value` is `SessionClosed`, with
+    session 0 if none was open."""
 
     everything: bool = False
 
@@ -133,7 +132,7 @@ Op = Do | Ask | AskNode | PutGroup | BeginGroup | WriteBlocks | GetGroup | ReadR
 
 @define
 class Call:
-    """Please do `op`. `timeout_ms` 0 means the configured one."""
+    """Run `op`. A `timeout_ms` of 0 uses the configured default."""
 
     call: CallId
     op: Op
@@ -142,22 +141,22 @@ class Call:
 
 @define
 class Calls:
-    """Several at once: what can be asked for all of them together is asked once."""
+    """Several calls whose requests are batched where possible."""
 
     calls: tuple[Call, ...]
 
 
 @define
 class SendApart:
-    """The message of number `sequence` can't travel. If it carries commands of several calls, each is sent by itself, so that
-    only the one at fault fails; that one is not sent again, or no later number would ever be heard."""
+    """The message with this `sequence` cannot be sent. Its commands are resent separately so that only the faulty one fails. That
+    one is not retried, because it would block all later sequence numbers."""
 
     sequence: int
 
 
 @define
 class CancelCall:
-    """The caller has lost interest: it is answered at once, and what the call may have taken is given back."""
+    """Cancel a call. It gets an immediate response, and any holds that it took are released."""
 
     call: CallId
 
@@ -170,7 +169,7 @@ ClientEvent = Tick | Call | Calls | CancelCall | SendApart | PeerUnreachable | P
 
 @define
 class Done:
-    """It happened. `(term, revision)` is when, as far as the directory was asked (0, 0: it was not)."""
+    """A successful result. `(term, revision)` is the directory's position, or (0, 0) if the directory was not contacted."""
 
     value: Any
     term: int = 0
@@ -179,9 +178,9 @@ class Done:
 
 @define
 class Failed:
-    """It did not happen, or nobody can tell: `definite` True means that it surely did not.
+    """A failed call. If `definite` is true it certainly had no effect; otherwise the outcome is unknown.
 
-    `action` is what the configured degradation advises: "" (nothing), "recompute" or "refuse".
+    `action` is the advice of the configured degradation mode: "" (none), "recompute" or "refuse".
     """
 
     refusal: Refusal
@@ -191,9 +190,9 @@ class Failed:
 
 @define
 class GotGroup:
-    """Equal lengths: `blocks`, `checksums` and `data` (or `data` is ()). `hold` is the caller's to release if not None.
+    """The result of a read. `blocks`, `checksums` and `data` have one entry per block (`data` is empty without payloads).
 
-    `checksum` names the checksums' algorithm; `tier` is the slowest tier that a block came from.
+    The caller must release `hold` unless it is None. `checksum` names the algorithm, and `tier` is the slowest tier read.
     """
 
     group: GroupId
@@ -208,7 +207,8 @@ class GotGroup:
 
 @define
 class PutDone:
-    """The group is readable as `copy`. `created` false: somebody else had written it. `hold` as in `GotGroup`."""
+    """The result of a write: the group is readable as `copy`. `created` is false if it had already been written. The caller must
+    release `hold` unless it is None."""
 
     group: GroupId
     copy: CopyId

@@ -100,7 +100,7 @@ def read_locally(turn: Turn, record: CallRecord) -> None:
     assert isinstance(op, GetGroup)
     cached = routes.recall(turn, op.group)
     if op.keep_pin or cached is None or not cached.route.address or cached.route.node != _near(turn, op):
-        give_up(turn, record, Refusal("BreakerOpen", "the directory does not answer, and no route is known to the near node"))
+        give_up(turn, record, Refusal("BreakerOpen", "the directory is not responding, and no route to the near node is cached"))
     else:
         read(turn, record, cached.route)
 
@@ -147,7 +147,7 @@ def _arrived(turn: Turn, record: CallRecord, news: News, answer: r.Blocks) -> No
     whole = answer.copy == asked.copy and answer.blocks == asked.blocks
     count = len(asked.blocks)
     if not whole or not len(answer.checksums) == len(answer.sizes) == count or len(answer.data) not in (0, count):
-        stale(turn, record, Refusal("Corrupt", f"{answer.node} answered with other blocks than were asked for"))
+        stale(turn, record, Refusal("Corrupt", f"{answer.node} returned different blocks than requested"))
         return
     at = int(news.slot.partition(" ")[2])
     part = Part(at, answer.sizes, answer.checksum, answer.checksums, answer.tier, answer.data)
@@ -164,7 +164,7 @@ def _complete(turn: Turn, record: CallRecord, route: a.Route, blocks: tuple[int,
     for part in parts[1:]:
         sizes, checksums, data = sizes + part.sizes, checksums + part.checksums, data + part.data
     if len(data) not in (0, len(blocks)):
-        stale(turn, record, Refusal("Corrupt", "some blocks came with bytes and some without"))
+        stale(turn, record, Refusal("Corrupt", "some blocks arrived without data"))
         return
     algorithm = parts[0].checksum
     if len(blocks) == route.blocks and blocks == tuple(range(route.blocks)):
@@ -196,7 +196,7 @@ def stale(turn: Turn, record: CallRecord, refusal: Refusal) -> None:
         give_up(turn, record, refusal)
         return
     if record.attempt + 1 >= turn.config.route_attempts:
-        used = Refusal("AttemptsUsed", f"{record.attempt + 1} routes, the last: {refusal}")
+        used = Refusal("AttemptsUsed", f"tried {record.attempt + 1} routes; last error: {refusal}")
         give_up(turn, record, refusal if refusal.reason in ("Unreachable", "BreakerOpen") else used)
         return
     record = turn.update(record, attempt=record.attempt + 1)
@@ -243,7 +243,7 @@ def bring(turn: Turn, record: CallRecord, route: a.Route) -> None:
     op = record.op
     assert isinstance(op, GetGroup)
     if record.attempt + 1 >= turn.config.route_attempts:
-        give_up(turn, record, Refusal("AttemptsUsed", f"no node could bring it from store {route.node}; their logs say why"))
+        give_up(turn, record, Refusal("AttemptsUsed", f"no node could load the group from store {route.node}; see the node logs"))
     else:
         record = turn.update(record, step="bring")
         submit(turn, record.call, "bring", c.Replicate(op.group, _near(turn, op)))

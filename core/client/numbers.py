@@ -194,7 +194,7 @@ def take(turn: Turn, event: a.Answered) -> None:
             _go_on_alone(turn, number, cancelled=True)
             return
     elif not fits(number, answer):
-        refusal = Refusal("SequenceConflict", f"number {event.sequence} was used for another command")
+        refusal = Refusal("SequenceConflict", f"sequence number {event.sequence} was used for another command")
         abandon_session(turn, refusal)
         return
     del state.numbers[event.sequence]

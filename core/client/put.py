@@ -151,7 +151,7 @@ def fill(turn: Turn, record: CallRecord) -> None:
 def _ended(turn: Turn, record: CallRecord, answer: r.WriteEnded) -> None:
     assert record.route is not None
     if answer.manifest != record.route.manifest:
-        _again(turn, record, Refusal("ManifestMismatch", f"{answer.node} sealed other bytes"))
+        _again(turn, record, Refusal("ManifestMismatch", f"{answer.node} sealed different data"))
         return
     for token in record.tokens:
         if token != record.promise:  # a chunk whose answer was lost: it is there
@@ -165,7 +165,7 @@ def _ended(turn: Turn, record: CallRecord, answer: r.WriteEnded) -> None:
 
 def _joined(turn: Turn, record: CallRecord, answer: a.Joined) -> None:
     if not turn.config.wait_joined:
-        give_up(turn, record, Refusal("NotSealed", "somebody else is writing it", holder=str(answer.copy)))
+        give_up(turn, record, Refusal("NotSealed", "another client is writing the group", holder=str(answer.copy)))
         return
     _listen(turn, turn.update(record, step="join", copy=answer.copy), answer.copy)
 
@@ -196,7 +196,7 @@ def _there(turn: Turn, record: CallRecord, route: a.Route, news: News) -> None:
     if route.manifest == _manifest(_op(record)):
         _done(turn, record, route.copy, False, news)
     else:
-        other = "other bytes are stored under this key, and stay: read them, evict the group first, or use another prefix"
+        other = "different data is already stored under this key: read it, evict the group first, or use another prefix"
         give_up(turn, record, Refusal("ManifestMismatch", other, check="manifest_equal"))
 
 
@@ -255,7 +255,7 @@ def _again(turn: Turn, record: CallRecord, refusal: Refusal, news: News | None =
     if _op(record).begun is not None:
         give_up(turn, record, refusal)
     elif record.attempt + 1 >= turn.config.put_attempts:
-        give_up(turn, record, Refusal("AttemptsUsed", f"{record.attempt + 1} writes, the last: {refusal}"))
+        give_up(turn, record, Refusal("AttemptsUsed", f"tried {record.attempt + 1} writes; last error: {refusal}"))
     else:
         turn.count("puts_started_again")
         sleep(turn, turn.update(record, attempt=record.attempt + 1))

@@ -19,7 +19,7 @@ from .holds import forget, release
 from .state import BACKGROUND, Exchange, Held, Session, SessionPhase
 from .wire import DIRECTORY, News, Turn
 
-SILENT: Final = Refusal("SessionEnded", "given up: the directory does not answer")
+SILENT: Final = Refusal("SessionEnded", "session abandoned: the directory is not responding")
 CLOSED: Final = Refusal("SessionEnded", "closed by the caller")
 
 

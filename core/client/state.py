@@ -381,9 +381,9 @@ def audit(state: ClientState, config: ClientConfig) -> tuple[str, ...]:
     and every number, exchange and hold belongs to somebody (ANSWER-1, ONCE-1, HOLD-1 on the client's side)."""
     wrong: list[str] = []
     if list(state.numbers) != sorted(state.numbers) or any(n >= state.next_sequence for n in state.numbers):
-        wrong.append("numbers out of order")
+        wrong.append("sequence numbers out of order")
     if state.numbers and state.next_sequence - state.low > config.window:
-        wrong.append("more numbers in flight than the window")
+        wrong.append("more sequence numbers in flight than the window allows")
     queued = [item.owner for item in state.queue]
     for call, record in state.calls.items():
         if record.queued != (call in queued):
@@ -391,15 +391,15 @@ def audit(state: ClientState, config: ClientConfig) -> tuple[str, ...]:
         if not (record.queued or record.sequence or record.tokens or record.sought or record.stalled or record.sleep_until):
             wrong.append(f"call {call} waits for nothing in step {record.step}")
         if record.sequence and call not in state.numbers[record.sequence].owners:
-            wrong.append(f"call {call} waits for a number of somebody else")
+            wrong.append(f"call {call} waits for another call's sequence number")
         waits_for = (*record.tokens, *([record.sought] if record.sought else ()))
         wrong.extend(f"call {call} waits for a lost exchange {t}" for t in waits_for if t not in state.exchanges)
         if record.stalled and call not in state.stalled.get(record.stalled, ()):
-            wrong.append(f"call {call} waits for room, and nobody knows")
+            wrong.append(f"call {call} waits for capacity but is not queued")
         if record.hold is not None and record.hold not in state.holds:
             wrong.append(f"call {call} uses an unknown hold {record.hold}")
     wrong += [
-        f"number {number.sequence} has a wrong owner"
+        f"sequence number {number.sequence} has the wrong owner"
         for number in state.numbers.values()
         if any(state.calls[owner].sequence != number.sequence for owner in number.owners)
     ]
@@ -408,7 +408,7 @@ def audit(state: ClientState, config: ClientConfig) -> tuple[str, ...]:
         if exchange.size:
             flights[exchange.target] = flights.get(exchange.target, 0) + exchange.size
     if flights != state.flights:
-        wrong.append(f"{state.flights} bytes are said to be under way, and {flights} are")
+        wrong.append(f"{state.flights} bytes are recorded as in flight, expected {flights}")
     wrong += [
         f"exchange {token} has a wrong owner"
         for token, exchange in state.exchanges.items()
@@ -417,7 +417,7 @@ def audit(state: ClientState, config: ClientConfig) -> tuple[str, ...]:
     for name, size, limit in (
         ("calls", len(state.calls), config.calls_max + config.holds_max),
         ("routes", len(state.routes), config.routes_max),
-        ("groups that were left", len(state.left), config.routes_max),
+        ("abandoned groups", len(state.left), config.routes_max),
         ("breakers", len(state.breakers), config.peers_max),
         ("lost holds", len(state.lost_holds), config.lost_holds_max),
     ):

@@ -65,9 +65,9 @@ def expire(turn: Turn, record: CallRecord) -> None:
     if record.step == "pause" and record.put_off is not None and not will_happen(turn, record):
         give_up(turn, record, record.put_off, definite=True)
         return
-    detail = f"no answer in time, in step {record.step}"
+    detail = f"timed out in step {record.step}"
     if not turn.state.term:
-        detail = f"nobody has ever answered at {', '.join(turn.config.directories)}"
+        detail = f"no response was ever received from {', '.join(turn.config.directories)}"
     give_up(turn, record, Refusal("DeadlineReached", detail), not will_happen(turn, record))
 
 
@@ -77,7 +77,7 @@ def cancel(turn: Turn, call: CallId) -> None:
     if record is None:
         return  # its answer is on the way
     if will_happen(turn, record):
-        refusal = Refusal("DeadlineReached", f"cancelled by the caller in step {record.step}; it may have happened")
+        refusal = Refusal("DeadlineReached", f"cancelled by the caller in step {record.step}; it may have taken effect")
         finish(turn, record, Failed(refusal, definite=False))
     else:
         finish(turn, record, Failed(Refusal("Cancelled"), definite=True))
@@ -128,4 +128,4 @@ def refusal_of(answer: Any) -> Refusal:
         if answer.state == State.WRITING:
             return Refusal("NotSealed", check="readable")
         return Refusal("Unreadable", why_unreadable(State(answer.state), answer.reason), check="readable")
-    return Refusal("BadRequest", f"an answer that was not asked for: {type(answer).__name__}")
+    return Refusal("BadRequest", f"unexpected response: {type(answer).__name__}")

@@ -195,7 +195,7 @@ def ask(
         record = turn.state.calls[owner]
         turn.update(record, tokens=(*record.tokens, exchange.token))
     if _is_in_vain(turn, exchange):
-        _fail(turn, exchange, Refusal("BreakerOpen", f"{target} does not answer"))
+        _fail(turn, exchange, Refusal("BreakerOpen", f"{target} is not responding"))
         return False
     if not after_ms:
         _fire(turn, exchange)
@@ -255,10 +255,10 @@ def overdue(turn: Turn, exchange: Exchange) -> None:
         return
     if exchange.target and exchange.owner != BACKGROUND and not exchange.timer.waiting:
         if exchange.timer.attempts >= turn.config.node_attempts:
-            _fail(turn, exchange, Refusal("Unreachable", f"{exchange.target}: no answer"))
+            _fail(turn, exchange, Refusal("Unreachable", f"{exchange.target}: no response"))
             return
         if _is_in_vain(turn, exchange):
-            _fail(turn, exchange, Refusal("BreakerOpen", f"{exchange.target} does not answer"))
+            _fail(turn, exchange, Refusal("BreakerOpen", f"{exchange.target} is not responding"))
             return
     _fire(turn, exchange)
 

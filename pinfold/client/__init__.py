@@ -1,13 +1,11 @@
-"""The client library: a cluster's cache, from any thread.
+"""The thread-safe client library.
 
     with pinfold.connect("tcp://127.0.0.1:5555", near="n1") as cache:
         cache.put_cache(key, blocks)
-        got = cache.get_cache(key)                     # got.data: one buffer per block, each byte verified
-        pinned = cache.pin_cache(key)                  # stays where it is until unpin_cache(pinned.hold)
+        got = cache.get_cache(key)                     # got.data: one verified buffer per block
+        pinned = cache.pin_cache(key)                  # stays in place until unpin_cache(pinned.hold)
 
-Every call has a deadline (`timeout_ms`; 0: the configured one). It ends in a typed result, in `CallFailed` (a refusal, or no
-answer in time) or in a `WorldError`. `CallFailed.definite` says whether the call surely did not happen, `.action` what the
-configured degradation advises. `connect_async` gives the same calls to asyncio (`pinfold.client.aio`).
+`Connection` describes the common parameters and errors. `connect_async` provides the asyncio client.
 """
 
 from __future__ import annotations
@@ -48,7 +46,7 @@ from .writer import Writer
 
 T = TypeVar("T")
 CLOSE_MS: Final = 2_000
-"""How long the end of a connection may take to give back what it has; the lease of its session does the rest."""
+"""Time allowed for releasing holds on close. Session lease expiry releases the rest."""
 FILLED_IN: Final = ("client", "directories", "boot")
 LIMITS: Final = {key.field: key for key in KEYS["client"].values() if key.name != "degradation"}
 
@@ -56,13 +54,15 @@ LIMITS: Final = {key.field: key for key in KEYS["client"].values() if key.name !
 def connect(
     endpoints: str | Sequence[str], *, key: str | Path = "", make_wire: Callable[[str], LoopWire] | None = None, **config: Any
 ) -> Connection:
-    """A connection to the directory at `endpoints` (one, or several addresses of the same). Says nothing to it yet.
+    """Create a connection to a cluster. The directory is not contacted until the first call.
 
-    `key`: the file with ours; by default, where the endpoint is `tcp://HOST:PORT#KEY`, the one that PINFOLD_KEYS_FILE names.
+    - `endpoints`: the directory's address, or several addresses of the same directory.
+    - `key`: path of the access key file. For a `tcp://HOST:PORT#KEY` endpoint, the default is `$PINFOLD_KEYS_FILE`.
+    - `make_wire`: builds the transport for a client identity, in the connection's thread. The default is ZeroMQ.
+    - `config`: any `ClientConfig` field except `client`, `directories` and `boot`. `degradation` may be given by name.
 
-    `config`: any field of `ClientConfig` but those that are filled in here, `degradation` also by name. `make_wire` gives the
-    wire for an identity, in the connection's thread; the default is ZeroMQ's. Raises TypeError for an unknown field or a value of
-    another type, ValueError for one that is too small and for what is no endpoint, WorldError when the wire can't be made.
+    Raises TypeError for an unknown setting or a wrong type, ValueError for an out-of-range value or an invalid endpoint, and
+    WorldError if the transport cannot be created.
     """
     return Connection(start(endpoints, make_wire, config, key))
 
@@ -70,13 +70,13 @@ def connect(
 def start(
     endpoints: str | Sequence[str], make_wire: Callable[[str], LoopWire] | None, config: dict[str, Any], key: str | Path = ""
 ) -> Loop:
-    """The thread of a connection that is being made."""
+    """Start the I/O thread of a new connection."""
     token = os.urandom(8).hex()
     addresses = (endpoints,) if isinstance(endpoints, str) else endpoints
     if make_wire is None:
         for address in addresses:
             if not is_endpoint(address):
-                raise ValueError(f"an endpoint is tcp://HOST:PORT, as `pinfold up` prints it, not {address!r}")
+                raise ValueError(f"invalid endpoint {address!r}: expected tcp://HOST:PORT, as printed by `pinfold up`")
     pair = client_key(key) if key or any(map(key_of, addresses)) else None
     identity = identity_of(token, pair)
     settings = config_of(endpoints, identity, token, config)
@@ -85,7 +85,7 @@ def start(
 
 def zmq_wire(identity: str, key: KeyPair | None = None) -> LoopWire:
     if not hasattr(select, "epoll"):
-        raise WorldError("connecting needs epoll and real threads, which gevent patches away: use workers of threads or asyncio")
+        raise WorldError("connecting needs epoll and native threads, which gevent replaces: use thread or asyncio workers")
     try:
         from ..transport.zmq import ClientWire
     except ImportError as error:
@@ -93,8 +93,8 @@ def zmq_wire(identity: str, key: KeyPair | None = None) -> LoopWire:
     try:
         return ClientWire(identity, key=key)
     except OSError as error:
-        why = "a connection needs six descriptors for each node that it reads from; raise `ulimit -n`, or share one among threads"
-        raise WorldError(f"no connection: {error.strerror}: {why}") from error
+        why = "a connection needs six file descriptors per node; raise `ulimit -n`, or share one connection among threads"
+        raise WorldError(f"cannot connect: {error.strerror}: {why}") from error
 
 
 def config_of(endpoints: str | Sequence[str], identity: str, token: str, values: dict[str, Any]) -> ClientConfig:
@@ -119,7 +119,7 @@ def config_of(endpoints: str | Sequence[str], identity: str, token: str, values:
 
 
 class Base:
-    """What a sync and an async connection have in common: the thread, its end, and what can be seen without asking."""
+    """State shared by the synchronous and asyncio connections."""
 
     def __init__(self, loop: Loop) -> None:
         self._loop = loop
@@ -130,22 +130,23 @@ class Base:
 
     @property
     def config(self) -> ClientConfig:
+        """The connection's effective configuration."""
         return self._loop.config
 
     @property
     def found_holds(self) -> tuple[a.HoldLine, ...]:
-        """What the name of our session had already when it was opened: an earlier life's, or a shell's; now ours to give back.
-        The first command opens the session; `release_request("")` does nothing else."""
+        """Holds that the named session already had when it was opened, for example from a previous process. This client should
+        release them. The first command opens the session; `release_request("")` opens it without other effects."""
         return self._loop.machine.state.session.found
 
     @property
     def lost_holds(self) -> tuple[HoldId, ...]:
-        """Holds that the directory has ended, because bytes were lost or the session was; the newest last."""
+        """Holds that the directory has ended because their data or the session was lost, oldest first."""
         return self._loop.machine.state.lost_holds
 
     @property
     def counters(self) -> dict[str, int]:
-        """Since the beginning: retries, stale_routes, breakers_opened, failed.<reason>, ..."""
+        """Cumulative counters, such as `retries`, `stale_routes`, `breakers_opened` and `failed.<reason>`."""
         return dict(self._loop.machine.state.counters)
 
     def _close(self, timeout_ms: int) -> None:
@@ -154,7 +155,21 @@ class Base:
 
 
 class Connection(Base):
-    """See the module. May be used by any number of threads at once; not by a forked child."""
+    """A connection to a cluster, created by `connect`. It is thread-safe, but cannot be used in a forked child.
+
+    Common parameters:
+
+    - `group`: a block group's `Key`, or its 16-byte ID.
+    - `timeout_ms`: the call's timeout. 0 uses the connection's default.
+    - `near`: the preferred node to read from.
+    - `request`: a request ID that labels groups and holds, for `release_request` and `list_groups`.
+    - `keep_pin`: also pin the group. The caller must release the result's `hold` with `unpin_cache`.
+    - `policy`: what to do if the group is migrating (see `MovePolicy`).
+    - `expected_epoch`: if nonzero, refuse the call unless the group has this epoch.
+
+    A call raises `CallFailed` if it is refused or times out, and `ConnectionEnded` (a `WorldError`) if the connection is closed.
+    The `await_*` calls return `outcome == "timeout"` if their condition is not met in time.
+    """
 
     def __enter__(self) -> Self:
         return self
@@ -163,12 +178,12 @@ class Connection(Base):
         self.close()
 
     def close(self, *, timeout_ms: int = CLOSE_MS) -> None:
-        """End the session, so that its holds are gone now; then end the thread. A named session stays: only the releases that
-        are still due are sent. Calls that wait fail. A second close does nothing."""
+        """End the session, release its holds and stop the I/O thread. A named session stays open, and only its pending releases
+        are sent. Calls in flight fail. Idempotent."""
         self._close(timeout_ms)
 
     def run(self, op: Op, *, timeout_ms: int = 0) -> Done:
-        """Any operation of `core.client.calls`; its `Done` tells term and revision as well."""
+        """Run any operation of `pinfold.core.client.calls`. The result includes the directory's term and revision."""
         done: Done = self._loop.wait(self._loop.submit(op, timeout_ms), timeout_ms)
         return done
 
@@ -220,9 +235,13 @@ class Connection(Base):
         sequence: str = "", keep_pin: bool = False, block_ids: Sequence[str] = (), parent: Group | None = None,
         priority: int = 0, recompute_cost: int = 0, ttl_ms: int = 0, checksum: str = "", timeout_ms: int = 0,
     ) -> PutDone:  # fmt: skip
-        """Write a group, one buffer per block, and wait until it can be read. `created` false: it was there already.
+        """Write a group, one buffer per block, and wait until it is readable. `created` is false if it already existed.
 
-        Don't change the buffers before this returns. Raises ValueError if they don't fit the key.
+        `node` and `tier` are placement preferences. `parent` is the preceding group of a prefix chain. `priority`,
+        `recompute_cost` and `ttl_ms` are inputs to the eviction policy (`directory.eviction`). `sequence` and `block_ids` are
+        labels. `checksum` names the algorithm; the default is the fastest one installed.
+
+        Do not modify the buffers until the call returns. Raises ValueError if they do not match the key.
         """
         return self._run(
             calls.put(
@@ -237,7 +256,7 @@ class Connection(Base):
         self, group: Group, *, policy: MovePolicy = MovePolicy.SOURCE, near: str = "", blocks: Sequence[int] = (),
         request: str = "", keep_pin: bool = False, timeout_ms: int = 0,
     ) -> GotGroup:  # fmt: skip
-        """Read a group, or some of its blocks. All bytes are verified."""
+        """Read a group, or only the block indexes in `blocks`, and verify the checksums. A cache miss raises `CallFailed`."""
         request_ = calls.get(group, policy=policy, near=near, blocks=blocks, request=request, keep_pin=keep_pin)
         return self._run(request_, timeout_ms)
 
@@ -245,22 +264,23 @@ class Connection(Base):
         self, group: Group, target: str, *, allow_pinned: bool = False, expected_epoch: int = 0, deadline_ms: int = 0,
         timeout_ms: int = 0,
     ) -> a.MoveAccepted:  # fmt: skip
-        """Have a node, or a store, own the group. It is accepted now and done later: `await_settled(group, move)`."""
+        """Start migrating a group to a node or shared store. Use `await_settled(group, move)` to wait for the migration."""
         body = c.Move(calls.id_of(group), NodeName(target), allow_pinned, expected_epoch, deadline_ms)
         return self._run(calls.do(body, a.MoveAccepted), timeout_ms)
 
     def evict_cache(self, group: Group, *, expected_epoch: int = 0, wait: bool = False, timeout_ms: int = 0) -> a.EvictAccepted:
-        """Give the group up; with `wait`, once its write and its holds have ended. `await_gone` tells when its space is free."""
+        """Evict a group. With `wait`, eviction is deferred until its write and holds end. `await_gone` waits for the space."""
         return self._run(calls.do(c.Evict(calls.id_of(group), expected_epoch, wait), a.EvictAccepted), timeout_ms)
 
     def pin_cache(
         self, group: Group, *, copy: CopyId = NO_COPY, policy: MovePolicy = MovePolicy.SOURCE, request: str = "",
         near: str = "", timeout_ms: int = 0,
     ) -> a.Pinned:  # fmt: skip
-        """Keep a copy where it is. `hold` is to be given back by `unpin_cache`; `read(route)` reads it."""
+        """Pin a copy so that it stays on its node. Read it with `read(route)` and release it with `unpin_cache(hold)`."""
         return self._run(calls.pin(group, copy, policy, request, near), timeout_ms)
 
     def unpin_cache(self, hold: HoldId, *, timeout_ms: int = 0) -> a.Released:
+        """Release a pin."""
         return self._run(calls.release(hold, c.Unpin), timeout_ms)
 
     # ---- many at once: an outcome for each, in order; what can be asked for all of them is asked once -------------
@@ -269,26 +289,28 @@ class Connection(Base):
         self, groups: Iterable[tuple[Key, Sequence[Any]]], *, node: str = "", tier: Tier = Tier.DRAM, request: str = "",
         keep_pin: bool = False, ttl_ms: int = 0, timeout_ms: int = 0,
     ) -> list[PutDone | CallFailed]:  # fmt: skip
-        """As `put_cache` for each key and its blocks."""
+        """Batched `put_cache`. Returns a result or a `CallFailed` for each `(key, blocks)` pair, in order."""
         shared: dict[str, Any] = {"node": node, "tier": tier, "request": request, "keep_pin": keep_pin, "ttl_ms": ttl_ms}
         return self._run_all([calls.put(key, blocks, **shared) for key, blocks in groups], timeout_ms)
 
     def get_many(self, groups: Iterable[Group], *, near: str = "", timeout_ms: int = 0) -> list[GotGroup | CallFailed]:
-        """As `get_cache` for each."""
+        """Batched `get_cache`. Returns a result or a `CallFailed` for each group, in order."""
         return self._run_all([calls.get(group, near=near) for group in groups], timeout_ms)
 
     def get_into(self, group: Group, buffer: Any, *, near: str = "", timeout_ms: int = 0) -> GotGroup:
-        """Read a group into a writable buffer or tensor, or into a list of them, one for each block; `data` are views of it.
-        They are verified when this returns; if it raises, anything may be there. Nothing is written there later. Raises
-        ValueError if it is too small, or not what the key's layout says."""
+        """Read a group into a writable buffer or tensor, or a list with one per block. The result's `data` are views of it.
+
+        The data is verified on return. If the call raises, the contents are undefined. The buffer is never written after the call
+        ends. Raises ValueError if it is too small or does not match the key's layout.
+        """
         return self._run(calls.get_into(group, buffer, near), timeout_ms)
 
     @contextmanager
     def view(self, group: Group, *, near: str = "", timeout_ms: int = 0) -> Iterator[GotGroup]:
-        """Look at a group where it lies, without a copy, if its node is on this machine; else at a copy. All bytes are verified.
+        """Context manager for a verified zero-copy read from a same-host node's shared memory. Falls back to a normal read.
 
-        `data` may be used inside the `with` alone. Nobody keeps the group there: if its room was wanted meanwhile, the end of the
-        `with` raises CallFailed (`StaleCopy`), and what was made of it is void. So a view is for moments, a pin for longer.
+        `data` is valid only inside the `with` block. A view does not pin: if the memory was reclaimed meanwhile, leaving the
+        block raises CallFailed (`StaleCopy`), and anything derived from the data must be discarded. For longer use, take a pin.
         """
         request = calls.get(group, near=near)
         found = self._nearby.view(request.op) if isinstance(request.op, GetGroup) else None
@@ -298,31 +320,31 @@ class Connection(Base):
         got, is_there = found
         yield got
         if not is_there():
-            refusal = Refusal("StaleCopy", f"{got.route.copy} has left the memory of {got.route.node} while it was looked at")
+            refusal = Refusal("StaleCopy", f"{got.route.copy} left the memory of {got.route.node} while the view was open")
             raise CallFailed(Failed(refusal, definite=True))
 
     def get_into_many(
         self, groups: Iterable[tuple[Group, Any]], *, near: str = "", timeout_ms: int = 0
     ) -> list[GotGroup | CallFailed]:
-        """As `get_into` for each group and its buffer."""
+        """Batched `get_into`. Returns a result or a `CallFailed` for each `(group, buffer)` pair, in order."""
         return self._run_all([calls.get_into(group, buffer, near) for group, buffer in groups], timeout_ms)
 
     def pin_many(
         self, groups: Iterable[Group], *, request: str = "", near: str = "", timeout_ms: int = 0
     ) -> list[a.Pinned | CallFailed]:
-        """As `pin_cache` for each."""
+        """Batched `pin_cache`. Returns a result or a `CallFailed` for each group, in order."""
         return self._run_all([calls.pin(group, NO_COPY, MovePolicy.SOURCE, request, near) for group in groups], timeout_ms)
 
     def locate_many(self, groups: Sequence[Group], *, near: str = "", timeout_ms: int = 0) -> list[a.Route | a.Missing]:
-        """Where each group can be read now (a hint), or what it is."""
+        """Return each group's current `Route`, which may become stale, or `Missing` if it is not readable."""
         return self._run(calls.locate_many(groups, near), timeout_ms)
 
     def begin(
         self, key: Key, sizes: int | Sequence[int], *, node: str = "", tier: Tier = Tier.DRAM, request: str = "",
         keep_pin: bool = False, timeout_ms: int = 0,
     ) -> Writer:  # fmt: skip
-        """Write a group a few blocks at a time (`client/writer.py`). `sizes` in bytes: of each block, or of all alike.
-        `timeout_ms`: for all of the writing."""
+        """Start a streaming write. `sizes` is the size in bytes of each block, or one size for all. `timeout_ms` covers the whole
+        write."""
         each = (sizes,) * key.blocks if isinstance(sizes, int) else tuple(sizes)
         spec = c.Spec(calls.id_of(key), key, each, request=request, checksum=best())
         begun = self.run(BeginGroup(spec, NodeName(node), tier, request, keep_pin), timeout_ms=timeout_ms).value
@@ -332,129 +354,137 @@ class Connection(Base):
     # ---- without waiting: the future's `result` is what the call would have given ----------------------------------
 
     def submit_put(self, key: Key, blocks: Sequence[Any], *, timeout_ms: int = 0, **options: Any) -> Future[PutDone]:
-        """As `put_cache`. Don't change the buffers before the future is done; a cancelled one is so soon."""
+        """Non-blocking `put_cache`. Do not modify the buffers until the future is done, even after cancelling it."""
         return self._loop.watch(self._submit([calls.put(key, blocks, **options)], timeout_ms)[0])
 
     def submit_get(self, group: Group, *, near: str = "", timeout_ms: int = 0) -> Future[GotGroup]:
-        """As `get_cache`."""
+        """Non-blocking `get_cache`."""
         return self._loop.watch(self._submit([calls.get(group, near=near)], timeout_ms)[0])
 
     def submit_get_into(self, group: Group, buffer: Any, *, near: str = "", timeout_ms: int = 0) -> Future[GotGroup]:
-        """As `get_into`. The bytes are in the buffer when `result` has come back."""
+        """Non-blocking `get_into`. The buffer is valid once the future's `result()` has returned."""
         return self._loop.watch(self._submit([calls.get_into(group, buffer, near)], timeout_ms)[0])
 
     def fileno(self) -> int:
-        """For a poll loop of your own: readable when a submitted call has ended; `ended` says which."""
+        """Return a file descriptor for polling. It becomes readable when a submitted call completes; see `ended`."""
         return self._loop.fileno()
 
     def ended(self) -> list[Future[Any]]:
-        """The submitted calls that have ended since the last time, from the first `fileno` on."""
+        """Return the futures that completed since the previous call. Tracking starts with the first call of `fileno`."""
         return self._loop.take_ended()
 
     # ---- holds -------------------------------------------------------------------------------------------------
 
     def pin_prefix(self, groups: Sequence[Group], *, request: str = "", near: str = "", timeout_ms: int = 0) -> a.PrefixPinned:
-        """Pin the longest run of readable groups from the front, perhaps none."""
+        """Pin the longest readable prefix of `groups`, which may be empty."""
         return self._run(calls.pin_prefix(groups, request, near), timeout_ms)
 
     def ref(self, group: Group, *, request: str = "", timeout_ms: int = 0) -> a.Referred:
-        """Keep the group from being evicted, wherever it moves."""
+        """Take a ref, which prevents eviction but allows migration. Release it with `unref(hold)`."""
         return self._run(calls.do(c.Ref(calls.id_of(group), request), a.Referred), timeout_ms)
 
     def unref(self, hold: HoldId, *, timeout_ms: int = 0) -> a.Released:
+        """Release a ref."""
         return self._run(calls.release(hold, c.Unref), timeout_ms)
 
     def release_request(self, request: str, *, timeout_ms: int = 0) -> a.RequestReleased:
-        """End all holds that this session took for `request`."""
+        """Release all holds that this session took for `request`."""
         return self._run(calls.do(c.ReleaseRequest(request), a.RequestReleased), timeout_ms)
 
     def batch(self, bodies: Sequence[c.Body], *, timeout_ms: int = 0) -> tuple[a.ItemAnswer, ...]:
-        """Several commands as one: applied together, in order, each with an answer of its own (which may be `Refused`)."""
+        """Apply several commands in one step, in order. Each has its own response, which may be `Refused`."""
         return self._run(calls.batch(bodies), timeout_ms)
 
     # ---- places ------------------------------------------------------------------------------------------------
 
     def read(self, route: a.Route, *, blocks: Sequence[int] = (), timeout_ms: int = 0) -> GotGroup:
-        """Read by the route of a pin. A stale one fails with `StaleCopy`: pin again."""
+        """Read using the route of a pin. A stale route fails with `StaleCopy`: pin the group again."""
         return self._run(calls.read(route, blocks), timeout_ms)
 
     def locate(
         self, groups: Sequence[Group], *, prefix: bool = True, touch: bool = True, near: str = "", timeout_ms: int = 0
     ) -> a.Located:
-        """Where groups can be read now (a hint): the longest run from the front, or without `prefix` each that can."""
+        """Look up the routes of the longest readable prefix of `groups`, or of all readable groups if `prefix` is false. Routes
+        may become stale. With `touch`, the lookup counts as an access for eviction."""
         return self._run(calls.locate(groups, prefix, touch, near), timeout_ms)
 
     def advise(
         self, groups: Sequence[Group], workers: Sequence[Worker], *, policy: str = "cost", costs: Costs = COSTS,
         number: int = 0, timeout_ms: int = 0,
     ) -> list[Advice]:  # fmt: skip
-        """Where a request should run whose prompt is the chain `groups`: the best worker first (`client/advice.py`)."""
+        """Rank `workers`, best first, for a request whose prompt is the prefix chain `groups`. See `pinfold.advise`."""
         ids = [calls.id_of(group) for group in groups]
         stored = where(self.locate(ids, prefix=False, touch=False, timeout_ms=timeout_ms))
         return advise(ids, workers, stored, policy=policy, costs=costs, number=number)
 
     def cancel_move(self, group: Group, move: CopyId, *, timeout_ms: int = 0) -> a.MoveCancelled:
+        """Cancel a migration that has not committed yet."""
         return self._run(calls.do(c.CancelMove(calls.id_of(group), move), a.MoveCancelled), timeout_ms)
 
     def replicate(
         self, group: Group, target: str = "", *, deadline_ms: int = 0, timeout_ms: int = 0
     ) -> a.ReplicaAccepted:  # fmt: skip
-        """Make a read replica at a node, by default one that the directory chooses. `describe` tells its end."""
+        """Start creating a read replica on `target`, or on a node that the directory chooses. `describe` shows its progress."""
         body = c.Replicate(calls.id_of(group), NodeName(target), deadline_ms)
         return self._run(calls.do(body, a.ReplicaAccepted), timeout_ms)
 
     def drop_replica(self, group: Group, copy: CopyId, *, timeout_ms: int = 0) -> a.ReplicaDropped:
+        """Delete a read replica."""
         return self._run(calls.do(c.DropReplica(calls.id_of(group), copy), a.ReplicaDropped), timeout_ms)
 
     def drain(self, node: str, *, on: bool = True, timeout_ms: int = 0) -> a.DrainAccepted:
-        """Empty a node (`await_drained`), or take it into placement again."""
+        """Start moving all groups off a node (see `await_drained`). With `on=False`, return the node to service."""
         return self._run(calls.do(c.Drain(NodeName(node), on), a.DrainAccepted), timeout_ms)
 
     def purge(self, tenant: str, model: str = "", *, timeout_ms: int = 0) -> a.PurgeAccepted:
-        """Evict all groups of a tenant, or of one of its models, also those that are written, held or away (`await_purged`)."""
+        """Evict all groups of a tenant or of one of its models, even if being written, held or unreachable. See
+        `await_purged`."""
         return self._run(calls.do(c.Purge(tenant, model), a.PurgeAccepted), timeout_ms)
 
     # ---- waiting: until it has happened, or `timeout_ms` (`outcome` "timeout") ------------------------------------
 
     def await_readable(self, group: Group, *, timeout_ms: int = 0) -> a.Awaited:
-        """`outcome` "readable", or "gone" if it can't become readable any more."""
+        """Wait until a group is readable. `outcome` is "readable", or "gone" if it can no longer become readable."""
         return self._run(calls.await_("readable", group=group), timeout_ms)
 
     def await_settled(self, group: Group, move: CopyId = NO_COPY, *, timeout_ms: int = 0) -> a.Awaited:
-        """Until this move (or any) is over, however it ended; `describe` or `locate` tell where the group is then."""
+        """Wait until `move` (by default, any migration) completes or aborts. Use `describe` or `locate` for the result."""
         return self._run(calls.await_("settled", group=group, copy=move), timeout_ms)
 
     def await_gone(self, group: Group, *, timeout_ms: int = 0) -> a.Awaited:
+        """Wait until an evicted group's space has been freed."""
         return self._run(calls.await_("gone", group=group), timeout_ms)
 
     def await_drained(self, node: str, *, timeout_ms: int = 0) -> a.Awaited:
+        """Wait until a draining node holds no copies."""
         return self._run(calls.await_("drained", node=node), timeout_ms)
 
     def await_purged(self, purge: str, *, timeout_ms: int = 0) -> a.Awaited:
-        """`purge`: as `PurgeAccepted` names it."""
+        """Wait until a purge has deleted all its data. `purge` is the name returned in `PurgeAccepted`."""
         return self._run(calls.await_("purged", node=purge), timeout_ms)
 
     # ---- looking -----------------------------------------------------------------------------------------------
 
     def describe(self, group: Group, *, timeout_ms: int = 0) -> a.Described:
-        """The group's record, its copies and holds."""
+        """Return a group's metadata, copies and holds."""
         return self._run(calls.ask(c.Describe(calls.NOBODY, "", calls.id_of(group)), a.Described), timeout_ms)
 
     def list_groups(
         self, *, after: Group = b"", limit: int = 100, tenant: str = "", model: str = "", node: str = "", request: str = "",
         block: str = "", timeout_ms: int = 0,
     ) -> a.Listed:  # fmt: skip
-        """A page of groups in id order; pass the last id as `after` for the next one while `more`."""
+        """Return a page of groups in ID order. While the result's `more` is true, pass its `last` as `after` for the next page. A
+        filtered page may be empty even though more pages follow."""
         return self._run(calls.list_groups(after, limit, tenant, model, node, request, block), timeout_ms)
 
     def status(self, *, timeout_ms: int = 0) -> a.StatusReport:
-        """Nodes, sessions, fill, counters of the directory."""
+        """Return the directory's view of nodes, sessions, capacity usage and counters."""
         return self._run(calls.ask(c.Status(calls.NOBODY, ""), a.StatusReport), timeout_ms)
 
     def stat(self, address: str, *, timeout_ms: int = 0) -> NodeStatus:
-        """Fill, guards and jobs of the node at `address` (`NodeLine.address` of `status`)."""
+        """Return the tier usage, guards and jobs of the node at `address` (a `NodeLine.address` from `status`)."""
         return self._run(calls.node_status(address), timeout_ms)
 
     def explain(self, body: c.Body, *, timeout_ms: int = 0) -> a.Explained:
-        """Would this command be refused now, by which check, row and holder? Changes nothing."""
+        """Dry-run a command: report whether it would be refused, and by which check, transition and holder."""
         return self._run(calls.explain(body), timeout_ms)

@@ -1,9 +1,9 @@
-"""Where should a request run? What it would cost at each worker: to wait for others, to bring K/V there, to compute the rest.
+"""Cache-aware request routing: estimate each worker's queueing, KV transfer and prefill time.
 
     found = cache.advise(chain, [Worker("w1", node="n1"), Worker("w2", node="n2", waiting_ms=40)])
-    found[0].worker, found[0].total_ms                                       # the best, and why
+    found[0].worker, found[0].total_ms                                       # the best worker and its cost
 
-`advise` is a pure function, so that a scheduler can ask it without a cluster (`examples/router.py`). Nothing is remembered here.
+`advise` is a pure function, so a scheduler can call it without a cluster (`examples/router.py`).
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from ..core.chance import splitmix64
 from ..core.ids import GroupId, Tier
 
 Stored = Mapping[GroupId, tuple[str, Tier]]
-"""Which groups are in pinfold: at which node, in which tier."""
+"""The node and tier of each cached group."""
 
 
 @define(frozen=True)
 class Worker:
-    """Who may run it. `node`: the pinfold node on its machine. `has`: groups that the engine itself still has, on its device.
-    `waiting_ms`: how long it is busy with others."""
+    """An inference worker. `node` is the pinfold node on its host, `has` the groups in the engine's own device cache, and
+    `waiting_ms` its queueing delay."""
 
     name: str
     node: str = ""
@@ -34,8 +34,8 @@ class Worker:
 
 @define(frozen=True)
 class Costs:
-    """What one group takes, in ms: to be computed, and to be brought from the memory of the worker's machine, from that of
-    another one, or from a disk. Only their ratios matter. The defaults are of 256 tokens of an 8B model on one GPU."""
+    """Time per group, in ms, to compute it or to load it from local memory, remote memory or disk. Only the ratios matter. The
+    defaults assume 256 tokens of an 8B model on one GPU."""
 
     compute: float = 30.0
     near: float = 1.5
@@ -48,7 +48,7 @@ COSTS: Final = Costs()
 
 @define(frozen=True)
 class Advice:
-    """What the request would cost at `worker`. `computed`: how many of its groups would be computed."""
+    """The estimated cost of a request on `worker`. `computed` is the number of groups that it would have to compute."""
 
     worker: str
     wait_ms: float
@@ -69,7 +69,7 @@ POLICIES: Final[dict[str, Order]] = {
     "power_of_two": lambda found: found.wait_ms,
     "round_robin": lambda found: 0.0,
 }
-"""The smallest first; among equals each has its turn."""
+"""Sort keys by policy name. The smallest wins, and ties rotate."""
 
 
 def where(located: Located) -> Stored:
@@ -80,13 +80,13 @@ def advise(
     groups: Sequence[GroupId], workers: Sequence[Worker], stored: Stored, *, policy: str = "cost", costs: Costs = COSTS,
     number: int = 0,
 ) -> list[Advice]:  # fmt: skip
-    """The workers, best first, for a request whose prompt is the chain `groups`. `number`: raise it with each request, so that
-    equals have their turns. `power_of_two` is for many schedulers that see the same old numbers: each looks at two workers only.
+    """Rank workers, best first, for a request whose prompt is the prefix chain `groups`.
 
-    Raises ValueError for a policy that is not in `POLICIES`.
+    Increment `number` with each request so that ties rotate. The `power_of_two` policy compares only two workers, which suits
+    several schedulers that share stale load figures. Raises ValueError for a policy that is not in `POLICIES`.
     """
     if policy not in POLICIES:
-        raise ValueError(f"there is no policy {policy!r}; there are {', '.join(POLICIES)}")
+        raise ValueError(f"unknown policy {policy!r}: choose one of {', '.join(POLICIES)}")
     if not workers:
         return []
     order = POLICIES[policy]

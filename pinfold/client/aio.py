@@ -1,11 +1,10 @@
-"""The client library for asyncio: the calls of `pinfold.client.Connection`, which says what each of them does.
+"""The asyncio client. Its methods behave like those of `pinfold.Connection` with the same name.
 
     async with pinfold.connect_async("tcp://127.0.0.1:5555") as cache:        # or: cache = await pinfold.connect_async(...)
         await cache.put_cache(key, blocks)
         got, other = await asyncio.gather(cache.get_cache(key), cache.get_cache(another))
 
-The same thread does the work, so that the event loop never waits for the network; a task that is cancelled cancels its call,
-and what the call may have taken is given back. Bytes are looked at (checksums) in worker threads.
+Network I/O runs in the connection's thread and checksums in worker threads, so neither blocks the event loop.
 """
 
 from __future__ import annotations
@@ -34,12 +33,12 @@ T = TypeVar("T")
 def connect_async(
     endpoints: str | Sequence[str], *, key: str | Path = "", make_wire: Callable[[str], LoopWire] | None = None, **config: Any
 ) -> Connecting:
-    """As `pinfold.connect`, for `async with` or `await`."""
+    """Create an `AsyncConnection`, with `async with` or `await`. Takes the same arguments as `connect`."""
     return Connecting(lambda: AsyncConnection(start(endpoints, make_wire, config, key)))
 
 
 class Connecting:
-    """A connection that is not there yet."""
+    """A pending connection. `await` or `async with` yields the `AsyncConnection`."""
 
     def __init__(self, connect: Callable[[], AsyncConnection]) -> None:
         self._connect = connect
@@ -75,7 +74,8 @@ async def _in_thread(look: Callable[[], T]) -> T:
 
 
 class AsyncConnection(Base):
-    """See the module. May be used from several event loops."""
+    """The asyncio counterpart of `Connection`, created by `connect_async`. It may be shared between event loops. Cancelling a
+    task cancels its call and releases any holds that the call took."""
 
     async def __aenter__(self) -> Self:
         return self

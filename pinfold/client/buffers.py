@@ -39,11 +39,11 @@ def _compare(block: Any, layout: Layout, index: int, *, is_one: bool = True) -> 
         return
     if given.dtype != layout.dtype:
         raise ValueError(
-            f"block {index} has dtype {given.dtype}, the key's layout says {layout.dtype}: "
-            f"give the key Layout({given.dtype!r}, {given.shape}), or mere bytes to the call"
+            f"block {index} has dtype {given.dtype}, but the key's layout specifies {layout.dtype}: use Layout({given.dtype!r}, "
+            f"{given.shape}) in the key, or pass raw bytes"
         )
     if is_one and layout.shape and given.shape != layout.shape:
-        raise ValueError(f"block {index} has shape {given.shape}, the key's layout says {layout.shape}")
+        raise ValueError(f"block {index} has shape {given.shape}, but the key's layout specifies {layout.shape}")
 
 
 def is_tensor(block: Any) -> bool:
@@ -54,7 +54,7 @@ def is_tensor(block: Any) -> bool:
 def _bytes_of(tensor: Any, index: int) -> memoryview:
     """Those of a tensor on the CPU, in place."""
     if not tensor.is_contiguous():
-        raise ValueError(f"block {index} is not C-contiguous: give its .contiguous()")
+        raise ValueError(f"block {index} is not C-contiguous: call .contiguous() on it")
     return memoryview(tensor.reshape(-1).view(sys.modules["torch"].uint8).numpy())
 
 
@@ -79,20 +79,20 @@ class Target:
             return _bytes_of(here, index)
         view = memoryview(given).cast("B")
         if view.readonly:
-            raise ValueError("the buffer can only be read")
+            raise ValueError("the buffer is read-only")
         return view
 
     def why_not(self, sizes: Sequence[int]) -> str:
         """Why blocks of these sizes can't go there, or ""."""
         if self._is_list:
             if len(sizes) != len(self._views):
-                return f"the group has {len(sizes)} blocks, {len(self._views)} buffers were given"
+                return f"the group has {len(sizes)} blocks, but {len(self._views)} buffers were given"
             for index, (size, view) in enumerate(zip(sizes, self._views, strict=True)):
                 if size != len(view):
-                    return f"block {index} has {size} bytes, its buffer {len(view)}"
+                    return f"block {index} has {size} bytes, but its buffer has {len(view)}"
             return ""
         total, room_bytes = sum(sizes), len(self._views[0])
-        return "" if total <= room_bytes else f"the group has {total} bytes, the buffer {room_bytes}"
+        return "" if total <= room_bytes else f"the group has {total} bytes, but the buffer has {room_bytes}"
 
     def land(self, blocks: Sequence[Sequence[Buffer]]) -> tuple[memoryview, ...]:
         """Copy blocks, each given in pieces: views of them there."""

@@ -42,7 +42,7 @@ def id_of(group: Group) -> GroupId:
     if isinstance(group, Key):
         return group_id(group)
     if not isinstance(group, bytes | bytearray | memoryview):
-        raise TypeError(f"a group is named by its `pinfold.Key`, or by its id of 16 bytes, not by {group!r}")
+        raise TypeError(f"expected a `pinfold.Key` or a 16-byte group ID, got {group!r}")
     return GroupId(bytes(group))
 
 
@@ -74,11 +74,11 @@ def put(
     recompute_cost: int = 0, ttl_ms: int = 0, checksum: str = "",
 ) -> Request[PutDone]:  # fmt: skip
     if not isinstance(key, Key):
-        raise TypeError(f"a group is put under a `pinfold.Key`, not under {key!r}")
+        raise TypeError(f"a put requires a `pinfold.Key`, got {key!r}")
     checksum = checksum or best()
     data = buffers_of(blocks, key.layout)
     if len(data) != key.blocks:
-        raise ValueError(f"the key says {key.blocks} blocks, {len(data)} were given")
+        raise ValueError(f"the key specifies {key.blocks} blocks, but {len(data)} were given")
     sizes = tuple(len(buffer) for buffer in data)
     spec = c.Spec(
         group_id(key), key, sizes, tuple(block_ids), request, sequence,
@@ -94,7 +94,7 @@ def get(
 ) -> Request[GotGroup]:  # fmt: skip
     """Raises TypeError for a `near` that is no name: the machine sorts its questions by it."""
     if not isinstance(near, str):
-        raise TypeError(f"`near` is the name of one node, not {near!r}")
+        raise TypeError(f"`near` must be the name of one node, got {near!r}")
     wanted = GetGroup(id_of(group), policy, NodeName(near), tuple(map(index, blocks)), request, keep_pin)
     return Request(wanted, verified, heavy=True)
 
@@ -119,7 +119,7 @@ def get_into(group: Group, buffer: Any, near: str) -> Request[GotGroup]:
 def read(route: a.Route, blocks: Sequence[int]) -> Request[GotGroup]:
     """Raises TypeError for what is no route."""
     if not isinstance(route, a.Route):
-        raise TypeError(f"give the `route` of what a pin has brought, not {route!r}")
+        raise TypeError(f"expected the `route` of a pin result, got {route!r}")
     return Request(ReadRoute(route, tuple(map(index, blocks))), verified, heavy=True)
 
 
@@ -130,7 +130,7 @@ def verified(value: Any) -> GotGroup:
     sums = checksums(got.checksum, got.data) if got.data else ()  # payloads may be left out
     for block, actual, expected in zip(got.blocks, sums, got.checksums, strict=False):
         if actual != expected:
-            detail = f"block {block} of {got.route.copy} from {got.route.node} arrived with other bytes"
+            detail = f"checksum mismatch in block {block} of {got.route.copy} from {got.route.node}"
             raise CallFailed(Failed(Refusal("Corrupt", detail), definite=True))
     return got
 
@@ -178,7 +178,7 @@ def explain(body: c.Body) -> Request[a.Explained]:
 def node_status(address: str) -> Request[NodeStatus]:
     """Raises TypeError for what names no node."""
     if not isinstance(address, str):
-        raise TypeError(f"a node is asked by its address, which `status` has; for a group there is `describe`: {address!r}")
+        raise TypeError(f"expected a node address from `status`, got {address!r}; for a group, use `describe`")
     return Request(AskNode(Peer(address), NodeStat(NOBODY, "")), _as(NodeStatus))
 
 
@@ -189,5 +189,5 @@ def batch(bodies: Sequence[c.Body]) -> Request[tuple[a.ItemAnswer, ...]]:
 def release(hold: HoldId, body: type[c.Unpin] | type[c.Unref]) -> Request[a.Released]:
     """Raises TypeError for what is no hold."""
     if not isinstance(hold, HoldId):
-        raise TypeError(f"give the `hold` of what a pin or a ref has brought, not {hold!r}")
+        raise TypeError(f"expected the `hold` of a pin or ref result, got {hold!r}")
     return do(body(hold), a.Released)

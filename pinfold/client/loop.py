@@ -55,7 +55,7 @@ class Loop(ClientLoop):
         self, ops: Sequence[tuple[Op, Callable[[Done], Any] | None]], timeout_ms: int = 0, *, closing: bool = False
     ) -> list[Answer]:
         if os.getpid() != self._process:  # before taking any lock: in a forked child, a thread that no longer exists may hold it
-            raise ConnectionEnded("a connection does not survive a fork: make a new one in the child")
+            raise ConnectionEnded("a connection cannot be used after a fork: create a new one in the child")
         return super().submit_all(ops, timeout_ms, closing=closing)
 
     @property
@@ -90,7 +90,7 @@ class Loop(ClientLoop):
         buffers."""
         if threading.current_thread() is self._thread and not answer.done():
             self.abandon(answer)
-            raise MisuseError("a future's callback runs in the connection's own thread, and can't wait there: use `submit_...`")
+            raise MisuseError("a future's callback runs in the connection's thread and must not block: use `submit_...`")
         try:
             with suppress(TimeoutError):
                 return answer.result(((timeout_ms or self.config.timeout_ms) + GRACE_MS) / 1000)
@@ -100,7 +100,7 @@ class Loop(ClientLoop):
             late = not answer.done() and isinstance(error, TimeoutError)
             self.abandon(answer)  # also if its answer has come just now
             if late:
-                raise WorldError("the connection's thread does not answer", definite=False) from None
+                raise WorldError("the connection's thread is not responding", definite=False) from None
             futures.wait((answer,), GRACE_MS / 1000)
             raise
 

@@ -1,13 +1,4 @@
-"""A group that is written a few blocks at a time, as an engine computes it layer by layer.
-
-    with cache.begin(key, sizes) as writer:
-        for index, block in enumerate(blocks):
-            writer.write(index, block)             # on its way when this returns
-        done = writer.seal()                       # readable
-
-If somebody else has written the group, or is writing it, what is written here is compared, not sent. What is not sealed is given
-up.
-"""
+"""Streaming writes, for an engine that computes a group layer by layer."""
 
 from __future__ import annotations
 
@@ -28,13 +19,21 @@ from . import calls
 from .buffers import buffers_of
 
 WINDOW: Final = 64
-"""Blocks that may be under way; `write` waits for the oldest beyond that."""
+"""Maximum blocks in flight. Beyond it, `write` waits for the oldest."""
 CANCEL_S: Final = 5.0
-"""How long the connection may take to let go of what is under way."""
+"""Time allowed for cancelling the writes in flight."""
 
 
 class Writer:
-    """See the module. `submit` posts an operation of the connection, `wait` gives its result."""
+    """A streaming write of one group, created by `Connection.begin`. Leaving the `with` block without `seal` aborts it.
+
+        with cache.begin(key, sizes) as writer:
+            for index, block in enumerate(blocks):
+                writer.write(index, block)
+            done = writer.seal()
+
+    If another client has written or is writing the group, the blocks are compared with its data instead of being sent.
+    """
 
     def __init__(
         self, spec: Spec, begun: Any, submit: Callable[[Op], Answer], wait: Callable[[Answer], Any], *, keep_pin: bool
@@ -50,11 +49,11 @@ class Writer:
 
     @property
     def created(self) -> bool:
-        """Whether the bytes are wanted: nobody else has written them, or is writing them."""
+        """Whether this writer creates the group: no other client has written it or is writing it."""
         return isinstance(self._begun, a.Created)
 
     def write(self, index: int, block: Any) -> None:
-        """Send one block. Don't change it before `seal` has come back. Raises what an earlier one has failed with."""
+        """Send one block. Do not modify it until `seal` returns. Raises the error of an earlier block that failed."""
         (data,) = buffers_of([block], self.spec.key.layout)
         if not 0 <= index < len(self.spec.sizes) or len(data) != self.spec.sizes[index]:
             raise ValueError(f"the group has no block {index} of {len(data)} bytes")
@@ -66,7 +65,7 @@ class Writer:
                 self._wait(self._under_way.pop(0))
 
     def seal(self) -> PutDone:
-        """All blocks are written: wait until the group can be read. Raises ValueError if some are missing."""
+        """Finish the write and wait until the group is readable. Raises ValueError if blocks are missing."""
         missing = [index for index in range(len(self.spec.sizes)) if index not in self._sums]
         if missing:
             raise ValueError(f"{len(missing)} blocks were not written, the first is {missing[0]}")
@@ -80,7 +79,7 @@ class Writer:
         return result
 
     def abort(self) -> None:
-        """Give it up. What is under way is left alone first. After `seal` this does nothing."""
+        """Cancel the blocks in flight and abort the write. Does nothing after `seal`."""
         if self._over:
             return
         self._over = True

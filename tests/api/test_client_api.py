@@ -87,9 +87,9 @@ def test_any_contiguous_buffer_is_a_block(world: World) -> None:
 def test_an_array_has_the_type_that_the_key_names(world: World) -> None:
     numpy = pytest.importorskip("numpy")
     key = Key("tenant", "model", "1", Layout("float16"), "prefix", 1)
-    with pytest.raises(ValueError, match="dtype float32, the key's layout says float16"):
+    with pytest.raises(ValueError, match="dtype float32, but the key's layout specifies float16"):
         world.cache.put_cache(key, [numpy.ones(2, "f4")])
-    with pytest.raises(ValueError, match="dtype float32, the key's layout says uint8"):
+    with pytest.raises(ValueError, match="dtype float32, but the key's layout specifies uint8"):
         world.cache.put_cache(KEY, [numpy.ones(2, "f4"), b"x"])
     assert world.cache.put_cache(key, [numpy.ones(4, "f2")]).created
     assert not world.cache.put_cache(key, [numpy.ones(4, "f2").view("u1")]).created
@@ -199,7 +199,7 @@ def test_a_thread_that_stands_still_is_told_to_who_waits(world: World, monkeypat
     world.wire.silent, stuck = True, threading.Event()
     monkeypatch.setattr(world.wire, "poll", lambda _: stuck.wait(20) and [])
     world.wire.wake()
-    with pytest.raises(WorldError, match="does not answer") as caught:
+    with pytest.raises(WorldError, match="is not responding") as caught:
         world.cache.status(timeout_ms=50)
     assert not caught.value.definite
     stuck.set()
@@ -245,11 +245,11 @@ def test_a_value_that_cannot_travel_is_told_to_its_caller_alone(world: World) ->
 def test_the_wrong_thing_is_told_to_its_caller_alone(world: World) -> None:
     world.cache.put_cache(KEY, BLOCKS)
     pinned: Any = world.cache.pin_cache(KEY)
-    with pytest.raises(TypeError, match="give the `hold`"):
+    with pytest.raises(TypeError, match="expected the `hold`"):
         world.cache.unpin_cache(pinned)
-    with pytest.raises(TypeError, match="give the `route`"):
+    with pytest.raises(TypeError, match="expected the `route`"):
         world.cache.read(pinned)
-    with pytest.raises(TypeError, match="whole number of milliseconds"):
+    with pytest.raises(TypeError, match="integer number of milliseconds"):
         world.cache.pin_cache(KEY, timeout_ms=0.5)  # type: ignore[arg-type]
     with pytest.raises(TypeError):
         world.cache.read(pinned.route, blocks=["0"])  # type: ignore[list-item]

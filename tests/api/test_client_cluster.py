@@ -78,7 +78,7 @@ def test_status_list_explain_and_a_nodes_own_word(cache: Connection) -> None:
     status = cache.status()
     assert [node.node for node in status.nodes if not node.store] == ["n1", "n2"]
     assert cache.stat(status.nodes[0].address).node == status.nodes[0].node
-    with pytest.raises(TypeError, match="for a group there is `describe`"):
+    with pytest.raises(TypeError, match="for a group, use `describe`"):
         cache.stat(b"a group")  # type: ignore[arg-type]
     assert group_id(key) in [line.group for line in cache.list_groups(tenant="tenant").groups]
     assert cache.release_request("r1").released == 1

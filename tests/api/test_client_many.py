@@ -49,7 +49,7 @@ def test_a_group_is_read_into_a_buffer_of_the_callers(world: World) -> None:
     with pytest.raises(ValueError, match="the buffer"):
         world.cache.get_into(KEY, small)
     assert not any(small)
-    with pytest.raises(ValueError, match="only be read"):
+    with pytest.raises(ValueError, match="read-only"):
         world.cache.get_into(KEY, whole)
     again = bytearray(len(whole))
     (_, missing) = world.cache.get_into_many([(KEY, again), (MISSING, bytearray(9))])
@@ -77,7 +77,7 @@ def test_a_callback_that_would_wait_for_its_own_thread_is_told(world: World) -> 
     told = list[BaseException]()
 
     def ask(_: Future[Any]) -> None:
-        with pytest.raises(MisuseError, match="can't wait there") as caught:
+        with pytest.raises(MisuseError, match="must not block") as caught:
             world.cache.pin_cache(KEY, timeout_ms=100)
         told.append(caught.value)
 

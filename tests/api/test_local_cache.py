@@ -122,7 +122,7 @@ def test_a_view_is_in_place_and_says_when_it_was_not_all_the_time() -> None:
             cache.evict_cache(key("seen", 2))
             cache.await_gone(key("seen", 2))
 
-        with pytest.raises(pinfold.CallFailed, match="has left the memory"), cache.view(key("seen", 2)):
+        with pytest.raises(pinfold.CallFailed, match="left the memory"), cache.view(key("seen", 2)):
             evict()
         with pytest.raises(pinfold.CallFailed, match="UnknownGroup"), cache.view(key("seen", 2)):
             pytest.fail("there is nothing to see")

@@ -89,7 +89,7 @@ def test_a_tensor_that_is_not_what_the_key_says_is_refused(toy: Toy) -> None:
     _, kept = toy(PREFIX)
     with LocalCache("4MiB") as cache:
         for wrong, sentence in (
-            ([each.half() for each in kept], "has dtype float16, the key's layout says float32"),
+            ([each.half() for each in kept], "has dtype float16, but the key's layout specifies float32"),
             ([each.reshape(2, HEADS, DIM, -1) for each in kept], "has shape"),
             ([each.transpose(0, 1).contiguous().transpose(0, 1) for each in kept], "is not C-contiguous"),
         ):
@@ -104,10 +104,10 @@ def test_a_tensor_that_is_not_what_the_key_says_is_refused(toy: Toy) -> None:
             cache.get_into(KEY, [bytearray(10)])
         with pytest.raises(ValueError, match="has dtype float64"):
             cache.get_into(KEY, torch.empty((LAYERS, *LAYOUT.shape), dtype=torch.float64))
-        with pytest.raises(ValueError, match=r"says uint8: give the key Layout\('float32'"):
+        with pytest.raises(ValueError, match=r"specifies uint8: use Layout\('float32'"):
             cache.put_cache(evolve(KEY, layout=pinfold.Layout()), kept)
-        with pytest.raises(TypeError, match=r"under a `pinfold.Key`, not under 'hello'"):
+        with pytest.raises(TypeError, match=r"requires a `pinfold.Key`, got 'hello'"):
             cache.put_cache("hello", kept)  # type: ignore[arg-type]
-        with pytest.raises(TypeError, match="by its id of 16 bytes, not by 'hello'"):
+        with pytest.raises(TypeError, match="16-byte group ID, got 'hello'"):
             cache.get_cache("hello")  # type: ignore[arg-type]
         assert pinfold.Layout(torch.float32, list(LAYOUT.shape)) == LAYOUT  # type: ignore[arg-type]

@@ -95,7 +95,7 @@ def test_a_python_without_the_word_for_it_shares_memory_as_well(monkeypatch: pyt
 
 
 def test_other_memory_is_no_slab() -> None:
-    with pytest.raises(ValueError, match="not laid out"):
+    with pytest.raises(ValueError, match="layout is incompatible"):
         Slab(mmap.mmap(-1, 4096))
 
 

@@ -89,9 +89,9 @@ def test_a_disk_that_fails_is_told_of_and_stops_the_directory_at_the_ceiling_alo
         assert world.commit(revision) is Outcome.DONE
         world.finish()
     assert 2 < len(world.told) < 10, "it tries again, more often the nearer the ceiling is"
-    assert "there is no room in this store; numbers are left for 49 more changes" in world.told[0]
+    assert "this store is full; the current revision range allows 49 more changes" in world.told[0]
     assert world.commit(AHEAD + 1) is Outcome.NOT_DONE
-    assert "no room" in str(world.store.failure)
+    assert "is full" in str(world.store.failure)
     world.inner.full = False
     assert world.commit(AHEAD + 1) is Outcome.DONE
 

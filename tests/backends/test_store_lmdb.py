@@ -180,7 +180,7 @@ def test_what_is_not_there_is_missing(tmp_path: Path) -> None:
 
 def test_another_owner_s_or_shard_s_store_is_foreign(made: Path) -> None:
     assert "belongs to directory/0, not to directory/1" in str(refusal(made, StoreForeign, owner="directory/1"))
-    assert "shard 2, not of shard 1" in str(refusal(made, StoreForeign, shard=1))
+    assert "shard 2, not to shard 1" in str(refusal(made, StoreForeign, shard=1))
     LmdbStore(made, KIT_SCHEMA, owner="directory/0", shard=2).close()
 
 
@@ -200,7 +200,7 @@ def test_a_folder_of_other_files_is_foreign(tmp_path: Path) -> None:
 def test_another_program_s_database_is_foreign(tmp_path: Path) -> None:
     with lmdb.open(str(tmp_path)) as env, env.begin(write=True) as transaction:
         transaction.put(b"theirs", b"1")
-    assert "no store of pinfold" in str(refusal(tmp_path, StoreForeign))
+    assert "not a pinfold store" in str(refusal(tmp_path, StoreForeign))
 
 
 def test_an_empty_database_of_another_program_is_foreign(tmp_path: Path) -> None:
@@ -388,7 +388,7 @@ def test_a_backup_is_a_store_in_the_state_of_one_instant(made: Path) -> None:
         store.backup(made.parent / "copies" / "monday")
         store.commit([("small", 1, None)])
         identity = store.identity
-        with pytest.raises(StoreForeign, match="never replaces"):
+        with pytest.raises(StoreForeign, match="already exists"):
             store.backup(made.parent / "copies" / "monday")
     assert os.listdir(made.parent / "copies") == ["monday"]
     with pytest.raises(StoreCopied, match="pinfold restore"):

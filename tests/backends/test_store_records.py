@@ -134,7 +134,7 @@ def test_an_old_record_is_read_through_its_migrations() -> None:
     value = writer.encode_value(key, "small", Old(5))
     steps = {("small", 1): lambda old: [old[0] * 1000], ("small", 2): lambda old: [*old, "ms"]}
     assert decoded(key, value, RecordCodec({"small": New}, versions={"small": 3}, migrations=steps))[2] == New(5000, "ms")
-    with pytest.raises(StoreVersion, match="an older pinfold, version 1 and not 2"):
+    with pytest.raises(StoreVersion, match=r"an older pinfold \(version 1, expected 2"):
         decoded(key, value, RecordCodec({"small": New}, versions={"small": 2}))
 
 
@@ -144,7 +144,7 @@ def test_a_store_of_the_core_in_another_format_is_refused_with_the_way_on(table:
     other = RecordCodec({table: Old}, versions=version)
     key = other.encode_key(table, "k")
     now = RecordCodec(RECORD_TYPES, versions=FORMAT)
-    with pytest.raises(StoreVersion, match=f"{table} .*{whose} pinfold, version {version} and not {FORMAT}: .*--from-nodes"):
+    with pytest.raises(StoreVersion, match=f"{table} .*{whose} pinfold .version {version}, expected {FORMAT}.: .*--from-nodes"):
         decoded(key, other.encode_value(key, table, Old(5)), now)
 
 
@@ -162,7 +162,7 @@ def test_every_program_that_opens_a_directory_s_store_says_which_format_it_knows
 def test_a_record_of_a_later_version_is_refused() -> None:
     writer = RecordCodec({"small": Old}, versions={"small": 2})
     key = writer.encode_key("small", "k")
-    with pytest.raises(StoreVersion, match="a newer pinfold, version 2 and not 1"):
+    with pytest.raises(StoreVersion, match=r"a newer pinfold \(version 2, expected 1"):
         decoded(key, writer.encode_value(key, "small", Old(5)), RecordCodec({"small": Old}))
 
 
@@ -170,7 +170,7 @@ def test_a_record_of_a_later_version_is_refused() -> None:
 
 
 def test_a_record_that_is_too_large_is_refused() -> None:
-    with pytest.raises(StoreUnfit, match="at most"):
+    with pytest.raises(StoreUnfit, match="the limit is"):
         encoded("small", 1, Small(1, "", bytes(RECORD_BYTES_MAX)))
 
 
@@ -181,7 +181,7 @@ def test_text_that_cannot_be_encoded_is_refused() -> None:
 
 @pytest.mark.parametrize("name", ["", "a b", "a\0b", "t\u00e4", "x" * 65])
 def test_names_of_tables_are_plain(name: str) -> None:
-    with pytest.raises(ValueError, match="no name for a table"):
+    with pytest.raises(ValueError, match="invalid table name"):
         Shapes({name: tuple})
 
 

@@ -97,8 +97,8 @@ def test_a_device_that_never_signals_is_lost_with_all_that_it_had() -> None:
     (failed,) = settle(work, 1)
     assert isinstance(failed, WorkFailed)
     work.close()
-    assert "has not done a copy in 0.05 s" in str(expect(TierLost, tier.load, one.instance, one.spec, (0,)))
-    assert told == ["the device has not done a copy in 0.05 s"], "once"
+    assert "copy timed out after 0.05 s" in str(expect(TierLost, tier.load, one.instance, one.spec, (0,)))
+    assert told == ["a device copy timed out after 0.05 s"], "once"
     tier.close()
     engine.held = False
     assert engine.query(), "what the late copy touches is still there"
@@ -118,7 +118,7 @@ def test_no_room_and_no_device_are_said(monkeypatch: pytest.MonkeyPatch) -> None
         raise torch.OutOfMemoryError("CUDA out of memory.\nMore lines")
 
     monkeypatch.setattr(hbm.torch, "zeros", full)
-    assert str(expect(TierFull, HbmTier, 1, "cpu")) == "cpu has no room for 4096 bytes: CUDA out of memory."
+    assert str(expect(TierFull, HbmTier, 1, "cpu")) == "cannot allocate 4096 bytes on cpu: CUDA out of memory."
 
 
 def test_both_directions_and_many_threads_at_once() -> None:

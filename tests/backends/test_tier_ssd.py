@@ -127,7 +127,7 @@ def test_another_copys_file_under_this_name_is_not_read(tmp_path: Path) -> None:
     (tmp_path / "t" / published_name(one.copy)).rename(tmp_path / "t" / published_name(two.copy))
     tier = SsdTier(tmp_path / "t")
     expect(TierCorrupt, tier.load, two.instance, two.spec, (0,))
-    assert "has the bytes of c0.1.0" in tier.scan().damaged[0].sentence
+    assert "contains a different copy, c0.1.0" in tier.scan().damaged[0].sentence
     tier.close()
 
 
@@ -225,7 +225,7 @@ def test_after_a_failed_fsync_a_second_one_is_not_believed(tmp_path: Path, monke
 
     monkeypatch.setattr(os, "fsync", failing)
     assert not expect(TierIo, tier.verify, one.instance, one.spec, one.manifest).definite
-    assert "can't be published any more" in str(expect(TierIo, tier.verify, one.instance, one.spec, one.manifest))
+    assert "can no longer be published" in str(expect(TierIo, tier.verify, one.instance, one.spec, one.manifest))
     assert len(calls) == 1
     tier.close()
 

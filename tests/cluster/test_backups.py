@@ -112,7 +112,7 @@ def test_metadata_of_another_version_say_whose_they_are(capfd: pytest.CaptureFix
             assert "Say --cluster ID" in said.err  # it may be a new cluster, beside the disks of the one that is sought
         else:
             assert said.code == 0
-            assert "start that one, or let `pinfold restore --from-nodes`" in cli(
+            assert "run that release, or rebuild them with `pinfold restore --from-nodes`" in cli(
                 "doctor", "--set", f"directory.data={data}.before-1", code=1
             ).out
             shutil.rmtree(data)
@@ -141,7 +141,7 @@ def test_a_copy_in_the_place_of_the_metadata_is_noticed_before_anything_is_freed
     shutil.copytree(cluster.store_folder, tmp_path / "copy")
     shutil.rmtree(cluster.store_folder)
     shutil.move(tmp_path / "copy", cluster.store_folder)
-    with pytest.raises(ClusterError, match="is a copy, and others may know more than it does; `pinfold restore`"):
+    with pytest.raises(ClusterError, match="is a copy and may be out of date; run `pinfold restore`"):
         cluster.restart("directory")
     assert "is a copy, and may be old" in cli("doctor", code=1).out
     assert cli("restore", "--json").data["kept"].endswith(".before-1")

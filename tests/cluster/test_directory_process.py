@@ -318,7 +318,7 @@ def test_a_full_disk_costs_no_directory_and_no_query_and_changes_go_on_when_ther
     assert "no room" in told["full"].trouble
     assert told["full"].sessions == 1
     assert told["room"].trouble == ""
-    assert "takes new groups again" in said
+    assert "accepting new groups again" in said
     assert store.opened == 1
 
 
@@ -404,7 +404,7 @@ def test_a_message_that_is_not_for_a_directory_is_dropped_and_counted() -> None:
     stray = Read(A, "t", NO_COPY, (0,))
     code, wire, _, said = serve([[(A, stray)], [(A, commands.Status(A, "s"))]])
     assert code == 0
-    assert "is not for a directory" in said
+    assert "not a directory message" in said
     assert ("process.dropped", 1) in wire.sent[-1][1].answer.counters
 
 
@@ -412,7 +412,7 @@ def test_nobody_speaks_for_another_client() -> None:
     code, wire, _, said = serve([[(Peer("client/b"), commands.OpenSession(A, "t"))]])
     assert code == 0
     assert wire.sent == []
-    assert "speaks for another client" in said
+    assert "sent on behalf of another client" in said
 
 
 def test_an_answer_that_cannot_be_encoded_is_an_error_in_the_log_and_others_are_served() -> None:
@@ -441,7 +441,7 @@ def test_a_node_speaks_from_its_own_address() -> None:
     assert [type(message).__name__ for _, message in wire.sent[:-1]] == ["Registered", "HeartbeatSeen"]
     assert {target for target, _ in wire.sent[:-1]} == {node}
     assert ("process.dropped", 5) in wire.sent[-1][1].answer.counters
-    assert "speaks for another node" in said
+    assert "sent on behalf of another node" in said
 
 
 def test_a_replaced_boot_is_told_so_at_its_own_address() -> None:

@@ -99,7 +99,7 @@ def test_a_forged_order_frees_nothing(locked: Locked) -> None:
     order = orders.Order(0, 2**62, incarnation, 1, orders.Free(locked.routes["a"].copy))
     with locked.wire("client:b", "client/mallory") as wire:
         wire.send(node, order)
-        until(lambda: wire.poll(20) or "is not for this peer to say" in locked.log("n1"), "the node has refused the order")
+        until(lambda: wire.poll(20) or "not permitted for this peer" in locked.log("n1"), "the node has refused the order")
     assert locked.readable()
 
 
@@ -117,9 +117,9 @@ def test_a_report_in_another_s_name_changes_nothing(locked: Locked) -> None:
         before = cache.status().nodes[0]
         with locked.wire("client:b", "client/mallory") as wire:
             wire.send(locked.cluster.endpoint, reports.Heartbeat(NodeName("n1"), before.incarnation, 1, 1, last=True))
-            until(lambda: wire.poll(20) or "speaks for another node" in locked.log("directory"), "the heartbeat is refused")
+            until(lambda: wire.poll(20) or "sent on behalf of another node" in locked.log("directory"), "the heartbeat is refused")
             wire.send(locked.cluster.endpoint, reports.Register(NodeName("n9"), "boot", Peer(wire.name), 1_000))
-            until(lambda: wire.poll(20) or "is not for the role" in locked.log("directory"), "the registration is refused")
+            until(lambda: wire.poll(20) or "not permitted for the key's role" in locked.log("directory"), "the registration is refused")
         after = cache.status()
         assert (after.nodes[0].incarnation, after.nodes[0].alive) == (before.incarnation, True)
         assert "n9" not in [line.node for line in after.nodes]
@@ -234,7 +234,7 @@ def test_the_command_line_makes_lists_and_withdraws_keys(capfd: pytest.CaptureFi
     assert cli("keys", "remove", "client:a", *where).data == [{"key": directory["key"], "role": "client:a"}]
     assert "is not on the list" in cli("keys", "remove", "client:a", *where, code=None).err
     assert "already" in cli("keys", "new", str(tmp_path), "--role", "node:n1", code=2).err
-    assert "is no role" in cli("keys", "new", str(tmp_path), "--role", "client:a/b", code=2).err
+    assert "invalid role" in cli("keys", "new", str(tmp_path), "--role", "client:a/b", code=2).err
     assert "this is directory" in cli("directory", "--key", node["file"], "--data", str(tmp_path / "d"), code=2).err
     Path(node["file"]).chmod(0o644)
     assert "chmod 600" in cli("--key", node["file"], "ls", code=2).err

@@ -97,7 +97,7 @@ def test_new_folders_are_marked_and_known_again(tmp_path: Path) -> None:
 
 
 def test_a_node_does_not_join_without_its_disk_or_with_anothers_folder(tmp_path: Path) -> None:
-    with opened(tmp_path) as (loop, _, _), pytest.raises(TierIo, match="has no mark"):
+    with opened(tmp_path) as (loop, _, _), pytest.raises(TierIo, match="has no ownership marker"):
         join(loop, "c1", N1)
     with opened(tmp_path) as (loop, _, _):
         join(loop, "c1")
@@ -117,7 +117,7 @@ def test_nothing_is_deleted_before_it_is_known_whose_it_is(tmp_path: Path) -> No
     damaged.write_bytes(bytes(5_000))
     with opened(tmp_path) as (loop, disk, _):
         loop.begin()
-        with pytest.raises(TierIo, match="stays until it is known"):
+        with pytest.raises(TierIo, match="until the owner of"):
             disk.release(two.instance)
         with pytest.raises(TierRefused, match="is marked 'c1 n1' and not 'c2 n1'"):
             join(loop, "c2")
@@ -137,7 +137,7 @@ def test_a_disk_that_is_mounted_after_the_node_has_looked_at_it_is_no_empty_one(
         loop.begin()
         (tmp_path / "n1").rename(tmp_path / "mount point")
         (tmp_path / "away").rename(tmp_path / "n1")
-        with pytest.raises(TierIo, match="a disk has been mounted there since"):
+        with pytest.raises(TierIo, match="a disk was mounted there"):
             join(loop, "c1", N1)
 
 
@@ -165,7 +165,7 @@ def test_a_disk_that_goes_while_it_is_used_has_lost_nothing(tmp_path: Path) -> N
         join(loop, "c1")
         put(disk, one)
         (tmp_path / "n1" / "ssd").rename(tmp_path / "away")
-        with pytest.raises(TierIo, match="has no mark"):
+        with pytest.raises(TierIo, match="has no ownership marker"):
             disk.load(one.instance, one.spec, one.blocks)
 
 

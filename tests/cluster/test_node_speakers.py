@@ -125,15 +125,15 @@ def test_a_directory_that_does_not_answer_is_named_again_and_again(loop: NodeLoo
     for _ in range(21):
         now += SILENCE_MS // 10
         loop.turn()
-    assert said.getvalue().count(f"can it reach node.advertise?  peer={DIRECTORY} advertise={OWN}") == 2
+    assert said.getvalue().count(f"can reach node.advertise  peer={DIRECTORY} advertise={OWN}") == 2
     loop._take(DIRECTORY, orders.HeartbeatSeen(0, 1, 5, False))
     for _ in range(9):
         now += SILENCE_MS // 10
         loop.turn()
-    assert said.getvalue().count("does not answer") == 2
+    assert said.getvalue().count("is not responding") == 2
     now += 10 * SILENCE_MS
     loop.turn()
-    assert said.getvalue().count("does not answer") == 2, "it was the node that stood still"
+    assert said.getvalue().count("is not responding") == 2, "it was the node that stood still"
 
 
 def test_a_disk_that_refuses_everything_does_not_fill_another_one_with_logs(loop: NodeLoop) -> None:

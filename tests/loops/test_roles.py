@@ -72,5 +72,5 @@ def test_what_a_tenant_has_read_counts_for_its_own_copies(roles: Roles) -> None:
 
 @pytest.mark.parametrize("role", ["", "client", "client:", "admin:x", "client:a/b", "client:a b", "king"])
 def test_what_is_no_role(role: str) -> None:
-    with pytest.raises(ValueError, match="is no role"):
+    with pytest.raises(ValueError, match="invalid role"):
         check_role(role)

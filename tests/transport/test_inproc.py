@@ -159,7 +159,7 @@ def test_a_peer_that_is_not_there_is_told_to_be_unreachable_once() -> None:
 
 def test_two_peers_of_one_name_are_refused() -> None:
     wire, _ = pair()
-    with pytest.raises(MisuseError, match="has a port already"):
+    with pytest.raises(MisuseError, match="already has a port"):
         wire.port("a")
 
 
@@ -199,7 +199,7 @@ def test_pump_runs_conversations_and_stops_those_without_end() -> None:
     wire.remove("a")
     ports["a"] = wire.port("a", handler("a", "b", 10**9))
     ports["a"].send("b", stat(1))
-    with pytest.raises(MisuseError, match="no end"):
+    with pytest.raises(MisuseError, match="no quiescence"):
         wire.pump(100, deliveries_max=50)
 
 
@@ -218,7 +218,7 @@ def test_through_the_codec_bytes_arrive_as_views_and_what_cannot_travel_is_refus
 
 def test_faults_that_make_no_sense_are_refused() -> None:
     for wrong in ({"loss": 1.1}, {"duplicate": -0.1}, {"delay_ms": (5, 1)}, {"delay_ms": (-1, 1)}, {"reorder_ms": -1}):
-        with pytest.raises(ValueError, match=r"chances|delays"):
+        with pytest.raises(ValueError, match=r"probabilities|delays"):
             Faults(**wrong)  # type: ignore[arg-type]
 
 

@@ -69,7 +69,7 @@ def test_a_stranger_is_turned_away_counted_and_leaves_nothing(cluster: Cluster, 
     client.send(server.address, stat())
     run(client, server, until=refused(server))
     run(client, server, until=lambda _: client.unreachable())
-    assert "does not let our key in" in client.take_problems()[0].detail
+    assert "the server rejected the access key" in client.take_problems()[0].detail
     assert (len(server._seats), server._links, server.counters.received) == (0, {}, 0)
     run(client, server, until=lambda _: not server._router._strangers)
     cluster.roles[stranger.public] = "client:x"  # an operator lets it in: the next message finds the way

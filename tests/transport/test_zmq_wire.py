@@ -79,7 +79,7 @@ def test_unix_sockets_serve_as_well(wires: Callable[..., Any], tmp_path: Path) -
     client = wires(ClientWire, "client/a")
     client.send(server.address, stat(1))
     run(client, server, until=arrived(1))
-    with pytest.raises(CannotBind, match="another server listens"):
+    with pytest.raises(CannotBind, match="in use by another server"):
         ServerWire(f"ipc://{tmp_path}/s")
     server.close()
     wires(ServerWire, f"ipc://{tmp_path}/s")
