@@ -50,7 +50,7 @@ newest:
 demo: $(STAMP)
 	$(BIN)/pinfold demo $(DEMO_FLAGS)
 
-# The same for 20 minutes with the shipped defaults, under one fault after the other (docs/jobs.md). SOAK_FLAGS="--minutes 120 --seed 7"
+# The same for 20 minutes with the shipped defaults, under one fault after the other (docs/workloads.md). SOAK_FLAGS="--minutes 120 --seed 7"
 soak: $(STAMP)
 	$(BIN)/pinfold soak $(SOAK_FLAGS)
 

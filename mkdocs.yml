@@ -8,15 +8,43 @@ use_directory_urls: false # so that the site can be read from a folder, without 
 theme:
   name: material
   font: false # nothing is fetched from elsewhere
-  features: [navigation.indexes, navigation.tabs, navigation.top, search.highlight, content.code.copy]
+  features: [navigation.tabs, navigation.top, search.highlight, content.code.copy]
   palette:
     - { media: "(prefers-color-scheme: light)", scheme: default, primary: white }
     - { media: "(prefers-color-scheme: dark)", scheme: slate, primary: black }
 
 nav:
-  - Begin: README.md
+  - Home: README.md
+  - Guide:
+      - docs/install.md
+      - docs/architecture.md
+      - docs/client.md
+      - docs/embedding.md
+      - docs/backends.md
+      - docs/workloads.md
+      - docs/performance.md
+      - docs/verification.md
+  - Engines:
+      - docs/engines/README.md
+      - docs/engines/vllm.md
+      - docs/engines/lmcache.md
+      - docs/engines/sglang.md
+  - Operations:
+      - docs/operations/deployment.md
+      - docs/operations/capacity.md
+      - docs/operations/security.md
+      - docs/operations/monitoring.md
+      - docs/operations/troubleshooting.md
+      - docs/operations/upgrades.md
+      - docs/operations/recovery.md
+  - Reference:
+      - docs/exit_codes.md
+      - api/pinfold.md
+      - api/testing.md
+      - api/core.md
   - Learn:
       - docs/learn/README.md
+      - docs/tour.md
       - docs/learn/0_protocol.md
       - docs/learn/1_machine.md
       - docs/learn/2_life.md
@@ -27,23 +55,7 @@ nav:
       - docs/learn/7_proof.md
       - docs/learn/checks.md
       - docs/learn/play.md
-      - docs/tour.md
-  - Run:
-      - docs/operations.md
-      - docs/sizing.md
-      - docs/engines/README.md
-      - docs/engines/vllm.md
-      - docs/engines/lmcache.md
-      - docs/engines/sglang.md
-      - docs/jobs.md
-      - docs/exit_codes.md
-      - docs/performance.md
-      - docs/results.md
-  - Interface:
-      - api/pinfold.md
-      - api/testing.md
-      - api/core.md
-  - Specs:
+  - Specification:
       - specs/README.md
       - specs/glossary.md
       - specs/protocol.md
@@ -61,10 +73,8 @@ nav:
       - specs/cases.md
       - specs/coverage.md
       - specs/results.md
-  - Change:
+  - Project:
       - CONTRIBUTING.md
-      - docs/backends.md
-      - docs/modules.md
       - CHANGELOG.md
 
 plugins:

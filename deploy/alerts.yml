@@ -1,4 +1,4 @@
-# Alarms for Prometheus. What each means and what to do: docs/operations.md, "Alarms".
+# Alarms for Prometheus. What each means and what to do: docs/operations/troubleshooting.md.
 groups:
   - name: pinfold
     rules:

@@ -44,7 +44,7 @@ def test_no_name_is_dead() -> None:
         alive |= {f"{metric.name}_{part}" for part in ("bucket", "count", "sum")} if metric.kind == "histogram" else {metric.name}
     texts = [path.read_text() for path in (*DEPLOY.glob("*.yml"), ROOT / "tests" / "alarms.yml")]
     assert {name for text in (*texts, *asked()) for name in NAME.findall(text) if name not in alive} == set()
-    told = {name for path in ROOT.glob("docs/*.md") for name in NAME.findall(path.read_text())}
+    told = {name for path in ROOT.glob("docs/**/*.md") for name in NAME.findall(path.read_text())}
     assert told - alive - families == set()
 
 
@@ -70,6 +70,6 @@ def test_each_alarm_rings_when_it_should_and_only_then(tmp_path: Path) -> None:
 
 def test_each_alarm_is_in_the_run_book_and_rings_in_the_test() -> None:
     alarms = re.findall(r"alert: (\w+)", ALERTS)
-    book = (ROOT / "docs" / "operations.md").read_text()
+    book = (ROOT / "docs" / "operations" / "troubleshooting.md").read_text()
     assert re.findall(r"^\| `(Pinfold\w+)` \|", book, re.MULTILINE) == alarms
     assert set(re.findall(r'alertname="(\w+)"', (ROOT / "tests" / "alarms.yml").read_text())) == set(alarms)

@@ -27,9 +27,15 @@ def test_embedding_example_ends_with_every_invariant_holding() -> None:
     assert "evict: Pinned" in ran.stdout
 
 
-def test_the_readmes_cache_has_at_its_second_run_what_the_first_has_computed(tmp_path: Path) -> None:
+def test_readme_quick_start_runs() -> None:
+    program = (ROOT / "README.md").read_text(encoding="utf-8").split("```python\n")[1].partition("```")[0]
+    assert "assert " in program
+    exec(program, {})  # noqa: S102  it is our own page
+
+
+def test_client_example_hits_on_its_second_run(tmp_path: Path) -> None:
     pytest.importorskip("torch", reason="it keeps tensors, and there is no torch: make torch")
-    text = (ROOT / "README.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs" / "client.md").read_text(encoding="utf-8")
     program = "import hashlib" + text.partition("```python\nimport hashlib")[2].partition("```")[0].replace("4GiB", "64MiB")
     told = program.replace("    kv = compute(", "    print('computes'); kv = compute(")
     outputs = [
@@ -54,9 +60,9 @@ class Turns:
         return [Tick()]
 
 
-def test_the_readmes_engine_begins_with_an_empty_store_and_goes_on_with_what_it_has() -> None:
-    text = (ROOT / "README.md").read_text(encoding="utf-8")
-    program = text.partition("## Embedding the core")[2].partition("```python\n")[2].partition("```")[0]
+def test_embedding_example_starts_from_an_empty_or_existing_store() -> None:
+    text = (ROOT / "docs" / "embedding.md").read_text(encoding="utf-8")
+    program = text.partition("```python\n")[2].partition("```")[0]
     store = MemoryStore(RECORD_TYPES)
     for term in (1, 2):
         store.reopen()

@@ -167,5 +167,5 @@ def test_each_extra_is_in_all_but_for_the_peers_and_in_the_readme() -> None:
 
     # Clients of other stores are for `make bench` alone, the site's tools for `make docs`, and a torch for CUDA has gigabytes.
     assert reach("all") == set(extras) - {"bench", "docs", "torch"}
-    rows = set(re.findall(r"^\| `(\w+)` \|", (ROOT / "README.md").read_text(), re.MULTILINE))
+    rows = set(re.findall(r"^\| `(\w+)` \|", (ROOT / "docs" / "install.md").read_text(), re.MULTILINE))
     assert rows == set(extras) - {"all"}
