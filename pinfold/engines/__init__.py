@@ -1,2 +1,4 @@
-"""pinfold as a tier of serving engines. Each adapter is imported by its engine alone, as that one's configuration says; `chunks`
-is what they share."""
+"""Adapters that let serving engines keep their KV cache in pinfold.
+
+Each engine imports its own adapter through its configuration. `chunks`, `identity` and `inventory` depend on no engine.
+"""

@@ -1,19 +1,20 @@
-"""What every engine wants of a cache, in one place: chunks are found, stored and loaded, many at once.
+"""Batched lookup, store and load of KV chunks, shared by all engine adapters.
 
-Nothing here raises for what happens elsewhere: what fails is a chunk that is not there, and counts under its reason. What has
-been found is held until its request ends.
+Cluster failures never raise: a failed chunk is a miss, counted under its refusal reason.
 """
 
 from __future__ import annotations
 
 import ctypes
 import json
+import logging
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from hashlib import sha256
+from itertools import pairwise
 from threading import Lock
 from time import monotonic, monotonic_ns
 from typing import Any, Final, TypeVar
@@ -21,7 +22,8 @@ from typing import Any, Final, TypeVar
 from ..client import connect
 from ..core.answers import Pinned, Refused, Route
 from ..core.commands import Evict
-from ..core.ids import GroupId, Key, Tier
+from ..core.ids import GroupId, Key, Tier, group_id
+from ..core.selection import MODEL_LABEL
 from ..loops.client import CallFailed
 from ..settings.units import parse_duration_ms, parse_size_bytes
 
@@ -37,16 +39,32 @@ SWITCH_S: Final = 0.0005
 beside a scheduler that never waits, and a store of 28 chunks half a second instead of a tenth."""
 GONE: Final = frozenset({"UnknownGroup", "AlreadyEvicting"})
 """Why a group can't be evicted that is gone already."""
+NO_RESPONSE: Final = frozenset({"DeadlineReached", "Unreachable"})
+MISCONFIGURED: Final = frozenset({"TooLarge", "Forbidden", "BadRequest", "VersionMismatch"})
+WARN_S: Final = 60.0
+"""The minimum interval between two warnings of one kind."""
+BLOCK_BYTES: Final = 32 * 2**20
+"""Larger buffers are split, because a block must fit into one transport frame."""
+LOG: Final = logging.getLogger(__name__)
 
 
 class Chunks:
-    """`endpoint`: of the directory. `tier`: where new chunks go, "dram" or "ssd". `keep`: how much is held at most for requests
-    that wait; what is not held may be evicted before it is loaded, and is computed. `threads`: transfers at once."""
+    """One engine's connection to a cluster.
+
+    `endpoint` is the directory's address. `tier` receives new chunks: "dram" or "ssd". `keep` limits the bytes pinned for waiting
+    requests; an unpinned chunk may be evicted before it is loaded. `threads` is the number of concurrent transfers. `label` is a
+    model name under which `--model` finds the stored chunks, in addition to `Key.model`. `log` receives outage warnings.
+    """
 
     def __init__(
-        self, endpoint: str | list[str], *, tier: str = "dram", keep: str = "1GiB", timeout: str = "10s", threads: int = 4
-    ) -> None:
+        self, endpoint: str | list[str], *, tier: str = "dram", keep: str = "1GiB", timeout: str = "10s", threads: int = 4,
+        label: str = "", log: logging.Logger = LOG,
+    ) -> None:  # fmt: skip
+        if str(tier).upper() not in Tier.__members__:
+            raise ValueError(f'pinfold: the option tier must be "dram" or "ssd", not {tier!r}')
         sys.setswitchinterval(min(sys.getswitchinterval(), SWITCH_S))
+        self._label = label and MODEL_LABEL + label
+        self._health = Health(endpoint, log)
         self._tier = Tier[tier.upper()]
         self._keep_bytes = parse_size_bytes(keep)
         self._met: dict[str, float] = {}
@@ -62,7 +80,7 @@ class Chunks:
         self._spent_us: Counter[str] = Counter()
 
     def submit(self, work: Callable[..., T], *given: Any) -> Future[T]:
-        """In a thread of ours: the engine's do not wait."""
+        """Run `work` in a transfer thread, so that the engine's threads do not block."""
         return self._threads.submit(work, *given)
 
     # ---- is it there? ----------------------------------------------------------------------------------------------
@@ -72,8 +90,8 @@ class Chunks:
             self._kept.setdefault(request, 0)
 
     def find(self, groups: Sequence[Key], size_bytes: int, request: str = "") -> list[bool]:
-        """Which are there. They are held until the `end` of a request that has begun, as far as `keep` allows; `size_bytes`: all
-        of them."""
+        """Return which chunks are readable. For a request that has begun, they stay pinned until its `end`, within the limit
+        `keep`. `size_bytes` is their total size."""
         with self._lock:
             holds = request in self._kept and sum(self._kept.values()) + size_bytes <= self._keep_bytes
             if holds:
@@ -88,6 +106,7 @@ class Chunks:
 
     def _held(self, groups: Sequence[Key], request: str) -> list[bool]:
         pinned = self._cache.pin_many(groups, request=request, timeout_ms=LOOKUP_MS)
+        self._health.note(pinned)
         if request not in self._kept:
             self.submit(self._let_go, request)  # it has ended meanwhile
         self._meet(each.route for each in pinned if isinstance(each, Pinned))
@@ -99,9 +118,24 @@ class Chunks:
             told = [each for part in parts for each in self._cache.locate_many(part, timeout_ms=LOOKUP_MS)]
         except CallFailed as failed:
             self._count([reason(failed)])
+            self._health.note([failed])
             return [False] * len(groups)
+        self._health.note(told)
         self._meet(each for each in told if isinstance(each, Route))
         return [isinstance(each, Route) for each in told]
+
+    def peek(self, groups: Sequence[GroupId]) -> list[bool] | None:
+        """Return which chunks are readable, without pinning them or counting a use. None if the directory does not respond."""
+        found = set[GroupId]()
+        try:
+            for first in range(0, len(groups), LOCATE_AT_ONCE):
+                part = groups[first : first + LOCATE_AT_ONCE]
+                located = self._cache.locate(part, prefix=False, touch=False, timeout_ms=LOOKUP_MS)
+                found.update(route.group for route in located.routes)
+        except CallFailed as failed:
+            self._health.note([failed])
+            return None
+        return [group in found for group in groups]
 
     def _meet(self, routes: Iterable[Route]) -> None:
         """Greet the nodes from which something will be loaded. A node on this machine hands over its memory then, and that takes
@@ -135,24 +169,33 @@ class Chunks:
     # ---- bytes: which of the chunks are where they should be ---------------------------------------------------------
 
     def store(self, chunks: Iterable[tuple[Key, Sequence[Any]]]) -> list[bool]:
-        """Out of the engine's memory, which stays as it is until this returns."""
+        """Store chunks, and return which are in the cache now. The buffers must not change during the call."""
         with self._timed("store"):
-            done = self._cache.put_many(chunks, tier=self._tier)
+            groups = [(key, split(key, buffers)) for key, buffers in chunks]
+            done = self._cache.put_many(groups, tier=self._tier, request=self._label)
+        self._health.note(done)
         outcomes = [reason(each) if isinstance(each, CallFailed) else "stored" if each.created else "existed" for each in done]
         # The same tokens in another batch differ in their last bits: what is there is as good.
         outcomes = ["existed" if outcome == "ManifestMismatch" else outcome for outcome in outcomes]
         self._count(outcomes)
         return [outcome in ("stored", "existed") for outcome in outcomes]
 
+    def store_missing(self, chunks: Sequence[tuple[Key, Sequence[Any]]]) -> list[bool]:
+        """Like `store`, but one lookup first saves reading and checksumming the chunks that are already cached."""
+        present = self.peek([group_id(key) for key, _ in chunks]) or [False] * len(chunks)
+        self._count(["existed"] * sum(present))
+        stored = iter(self.store([chunk for chunk, found in zip(chunks, present, strict=True) if not found]))
+        return [found or next(stored) for found in present]
+
     def load(self, chunks: Iterable[tuple[Key, Any]]) -> list[bool]:
-        """Into the engine's memory. When this returns, the bytes are verified, and nothing writes there any more."""
+        """Load each chunk into a buffer or a list of buffers, and return which were verified. No write follows the return."""
         with self._timed("load"):
-            done = self._cache.get_into_many(chunks)
+            done = self._cache.get_into_many([(key, split(key, to) if isinstance(to, list) else to) for key, to in chunks])
         self._count(reason(each) if isinstance(each, CallFailed) else "loaded" for each in done)
         return [not isinstance(each, CallFailed) for each in done]
 
     def evict(self, groups: Sequence[GroupId]) -> list[bool]:
-        """Which are gone now. What a request holds stays."""
+        """Evict chunks, and return which are gone. Pinned chunks stay."""
         gone = list[bool]()
         for first in range(0, len(groups), EVICT_AT_ONCE):
             bodies = [Evict(group) for group in groups[first : first + EVICT_AT_ONCE]]
@@ -171,7 +214,7 @@ class Chunks:
             self._counts.update(outcomes)
 
     def take_counts(self) -> Counter[str]:
-        """How often each outcome has come since the last time: a refusal under its reason."""
+        """Chunks by outcome since the last call. A refusal counts under its reason."""
         with self._lock:
             counts, self._counts = self._counts, Counter()
         return counts
@@ -184,25 +227,68 @@ class Chunks:
             self._spent_us[work] += (monotonic_ns() - begun) // 1_000
 
     def take_times_us(self) -> Counter[str]:
-        """How long lookups, stores and loads have taken in sum since the last time."""
+        """Total time of lookups, stores and loads since the last call."""
         with self._lock:
             spent, self._spent_us = self._spent_us, Counter()
         return spent
 
     def close(self) -> None:
-        """What is under way ends first: nothing may look at the engine's memory later."""
+        """Wait for transfers in flight and disconnect. The engine's memory is not accessed afterwards."""
         self._threads.shutdown(wait=True, cancel_futures=True)
         self._cache.close()
 
 
+class Health:
+    """Logs an outage once, its end once, and refusals that only an operator can fix. All warnings are rate-limited."""
+
+    def __init__(self, endpoint: str | list[str], log: logging.Logger) -> None:
+        self._endpoint, self._log = endpoint, log
+        self._lock = Lock()
+        self._down = False
+        self._quiet_until: dict[str, float] = {}
+
+    def note(self, results: Sequence[object]) -> None:
+        """Take the results of one batch of calls."""
+        failures = {reason(each): each for each in results if isinstance(each, CallFailed)}
+        responded = any(not isinstance(each, CallFailed) or reason(each) not in NO_RESPONSE for each in results)
+        with self._lock:
+            if responded and self._down:
+                self._down = False
+                self._log.info("pinfold: the cluster at %s is reachable again", self._endpoint)
+            elif results and not responded and not self._down:
+                self._down = self._warn("outage", f"is unreachable; prompts are recomputed ({results[0]})")
+            for kind in failures.keys() & MISCONFIGURED:
+                self._warn(kind, f"refuses chunks: {failures[kind]}")
+
+    def _warn(self, kind: str, message: str) -> bool:
+        if monotonic() < self._quiet_until.get(kind, 0.0):
+            return False
+        self._quiet_until[kind] = monotonic() + WARN_S
+        self._log.warning("pinfold: the cluster at %s %s", self._endpoint, message)
+        return True
+
+
+def block_count(*sizes_bytes: int) -> int:
+    """`Key.blocks` for a chunk that consists of buffers of these sizes."""
+    return len(sizes_bytes) * max(1, -(-max(sizes_bytes) // BLOCK_BYTES))
+
+
+def split(key: Key, buffers: Sequence[Any]) -> Sequence[Any]:
+    """Cut each buffer into equally many pieces, `key.blocks` in total. Nothing is copied."""
+    pieces = key.blocks // max(1, len(buffers))
+    if pieces <= 1:
+        return buffers
+    views = [memoryview(buffer).cast("B") for buffer in buffers]
+    return [view[start:end] for view in views for start, end in pairwise(len(view) * n // pieces for n in range(pieces + 1))]
+
+
 def meaning(*fields: Any) -> str:
-    """One word for all that changes what the bytes of a chunk mean, beside its tokens. As `Key.model_revision` it keeps engines
-    that differ in any of it apart."""
+    """A hash of JSON-serializable fields, for use in `Key.model_revision`."""
     return sha256(json.dumps(fields, sort_keys=True).encode()).hexdigest()
 
 
 def memory_at(address: int, size_bytes: int) -> memoryview:
-    """Memory of the engine that it names by its address. It must outlive the view."""
+    """A writable view of the engine's memory at an address. The memory must outlive the view."""
     view: memoryview = _view(address, size_bytes, _PyBUF_WRITE)
     return view
 

@@ -13,4 +13,5 @@ def test_the_table_has_each_adapter_and_the_version_that_is_tested() -> None:
     page = (ROOT / "docs" / "engines" / "README.md").read_text(encoding="utf-8")
     table = dict(re.findall(r"^\| \[\w+\]\((\w+)\.md\) \|[^|]*\| \w+ ([\w.]+) \|", page, re.MULTILINE))
     assert table == {engine: installed[engine] for engine in table}
-    assert set(table) == {path.stem for path in (ROOT / "pinfold" / "engines").glob("*.py")} - {"__init__", "chunks"}
+    modules = {path.stem for path in (ROOT / "pinfold" / "engines").glob("[a-z]*")}
+    assert set(table) == modules - {"chunks", "identity", "inventory"}

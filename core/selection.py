@@ -1,0 +1,27 @@
+"""How `ls`, `evict` and `purge` match a block group by model and revision."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from .commands import Spec
+
+MODEL_LABEL: Final = "model:"
+"""A group whose request label is `model:NAME` also matches the model NAME. Unlike `Key.model`, the label is not part of the group
+ID, so engines that load equal weights from different paths share groups that operators can still select by path."""
+
+
+def models_of(spec: Spec) -> tuple[str, ...]:
+    """The model filters that match a group. The empty filter matches every group."""
+    labels = (spec.request.removeprefix(MODEL_LABEL),) if spec.request.startswith(MODEL_LABEL) else ()
+    return "", spec.key.model, *labels
+
+
+def revisions_of(spec: Spec) -> tuple[str, ...]:
+    """The revision filters that match a group. `NAME#VARIANT` also matches NAME."""
+    return "", spec.key.model_revision, spec.key.model_revision.rpartition("#")[0]
+
+
+def matches(spec: Spec, model: str, revision: str) -> bool:
+    """Whether a group passes both filters."""
+    return (not model or model in models_of(spec)) and (not revision or revision in revisions_of(spec))

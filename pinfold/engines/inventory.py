@@ -1,0 +1,84 @@
+"""Tracks the chunks that an adapter has reported as stored, and detects their removal by polling the directory."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Mapping
+from itertools import islice
+from threading import Event, RLock, Thread
+from typing import Any, Final, NamedTuple
+
+from ..core.ids import GroupId
+from .chunks import Chunks
+
+POLL_S: Final = 1.0
+POLL_CHUNKS: Final = 1_024
+Listener = Callable[[list[Any], list[int]], None]
+"""Receives the engine's names of some chunks, and their sizes in bytes."""
+
+
+class Entry(NamedTuple):
+    group: GroupId
+    size_bytes: int
+
+
+class Inventory:
+    """Calls `stored` and `removed` alternately for each chunk. Chunks beyond `limit` are reported as removed."""
+
+    def __init__(self, chunks: Chunks, limit: int, stored: Listener, removed: Listener) -> None:
+        self._chunks, self._limit, self._stored, self._removed = chunks, limit, stored, removed
+        self._entries = OrderedDict[Any, Entry]()
+        self._unpolled: list[Any] = []
+        self._lock = RLock()  # also held during the callbacks, to keep them in order
+        self._closed = Event()
+        self._thread = Thread(target=self._run, name="pinfold-inventory", daemon=True)
+        self._thread.start()
+
+    def __len__(self) -> int:
+        return len(self._entries)
+
+    def add(self, entries: Mapping[Any, Entry]) -> int:
+        """Record stored chunks. Returns the total size of those that are new."""
+        with self._lock:
+            new = {name: entry.size_bytes for name, entry in entries.items() if name not in self._entries}
+            for name, entry in entries.items():
+                self._entries[name] = Entry(entry.group, self._entries.pop(name, entry).size_bytes)
+            if new:
+                self._stored(list(new), list(new.values()))
+            self.remove(dict(islice(self._entries.items(), max(0, len(self._entries) - self._limit))))
+        return sum(new.values())
+
+    def select(self, names: Iterable[Any]) -> dict[Any, Entry]:
+        """The entries of those chunks that are tracked."""
+        with self._lock:
+            return {name: self._entries[name] for name in names if name in self._entries}
+
+    def remove(self, entries: Mapping[Any, Entry]) -> None:
+        """Drop entries that `select` returned, except for chunks that were stored again since."""
+        with self._lock:
+            names = [name for name, entry in entries.items() if self._entries.get(name) is entry]
+            if names:
+                self._removed(names, [self._entries.pop(name).size_bytes for name in names])
+
+    def clear(self) -> None:
+        """Report every chunk as removed."""
+        self.remove(self._entries)
+
+    def poll(self) -> None:
+        """Check the next batch of chunks. An unreachable directory removes nothing."""
+        with self._lock:
+            self._unpolled = self._unpolled or list(reversed(self._entries))
+            batch = self.select(self._unpolled[-POLL_CHUNKS:])
+            del self._unpolled[-POLL_CHUNKS:]
+        present = self._chunks.peek([entry.group for entry in batch.values()])
+        if present is not None:
+            self.remove({name: entry for (name, entry), found in zip(batch.items(), present, strict=True) if not found})
+
+    def _run(self) -> None:
+        while not self._closed.wait(POLL_S):
+            self.poll()
+
+    def close(self) -> None:
+        """Stop polling."""
+        self._closed.set()
+        self._thread.join()
