@@ -285,14 +285,7 @@ class ThreadedByteWork:
             if self._closing:
                 raise TierRefused("the storage I/O pool is closed")
             if self._jobs >= self._limit and not isinstance(work, ReleaseInstance):
-                self._tell(
-                    WorkFailed(
-                        work.job,
-                        subject(work),
-                        Reason.FAILED,
-                        f"the storage I/O queue is full ({self._limit} jobs, node.work_max)",
-                    )
-                )
+                self._tell(WorkFailed(work.job, subject(work), Reason.FAILED, f"the I/O queue is full ({self._limit} jobs)"))
                 return
             self._jobs += 1
             for copy in job.copies:

@@ -40,62 +40,62 @@ _N, _S, _A = Retry.NEVER, Retry.SAME_ID, Retry.AFTER
 
 REFUSALS: Final[dict[str, ReasonInfo]] = {
     # at the door: the number is not used up
-    "Early": ReasonInfo(True, _S, 1, "an earlier number of this session has not been applied yet"),
-    "WindowFull": ReasonInfo(True, _S, 1, "too many unanswered numbers in this session"),
-    "Overloaded": ReasonInfo(True, _S, 1, "the machine is at a named limit; repeat the same number later"),
-    "SessionEnded": ReasonInfo(False, _N, 5, "the session is closed or has expired; its holds are gone"),
-    "SequenceConflict": ReasonInfo(True, _N, 5, "this number was already used for another command"),
-    "TooLarge": ReasonInfo(True, _N, 2, "the request is larger than a named limit"),
-    "WrongShard": ReasonInfo(True, _N, 5, "another shard keeps that group or session"),
-    "BadRequest": ReasonInfo(True, _N, 2, "the request contradicts itself"),
-    "Forbidden": ReasonInfo(True, _N, 1, "the caller's key is not for that"),
+    "Early": ReasonInfo(True, _S, 1, "an earlier sequence number of this session has not been applied yet"),
+    "WindowFull": ReasonInfo(True, _S, 1, "the session has too many unacknowledged commands"),
+    "Overloaded": ReasonInfo(True, _S, 1, "a configured load limit was reached; retry later"),
+    "SessionEnded": ReasonInfo(False, _N, 5, "the session is closed or has expired; its holds were released"),
+    "SequenceConflict": ReasonInfo(True, _N, 5, "this sequence number was already used for another command"),
+    "TooLarge": ReasonInfo(True, _N, 2, "the request exceeds a size limit"),
+    "WrongShard": ReasonInfo(True, _N, 5, "the group or session belongs to another shard"),
+    "BadRequest": ReasonInfo(True, _N, 2, "the request is invalid"),
+    "Forbidden": ReasonInfo(True, _N, 1, "the caller's access key does not permit this"),
     # holds
-    "AlreadyDone": ReasonInfo(True, _N, 1, "this hold has already ended"),
-    "UnknownHold": ReasonInfo(True, _N, 6, "there never was such a hold"),
-    "HoldLost": ReasonInfo(True, _N, 1, "the hold had ended because the bytes were lost"),
-    "Leaving": ReasonInfo(True, _A, 1, "an eviction is waiting for the last holds; no new ones"),
+    "AlreadyDone": ReasonInfo(True, _N, 1, "this hold was already released"),
+    "UnknownHold": ReasonInfo(True, _N, 6, "no such hold"),
+    "HoldLost": ReasonInfo(True, _N, 1, "the hold ended because the data was lost"),
+    "Leaving": ReasonInfo(True, _A, 1, "an eviction is pending, so new holds are refused"),
     "Pinned": ReasonInfo(True, _A, 1, "a copy is pinned"),
     "Referenced": ReasonInfo(True, _A, 1, "the group is referenced"),
     "LastReadable": ReasonInfo(True, _N, 1, "this is the last readable copy of a referenced group"),
-    "TooManyHolds": ReasonInfo(True, _A, 1, "the session holds as much as the named limit allows"),
-    "TooManyRecords": ReasonInfo(True, _A, 1, "the directory has as many groups or purges as the named limit allows"),
+    "TooManyHolds": ReasonInfo(True, _A, 1, "the session has reached its limit of holds"),
+    "TooManyRecords": ReasonInfo(True, _A, 1, "the directory has reached its limit of groups or purges"),
     # groups and copies
     "UnknownGroup": ReasonInfo(True, _N, 6, "no such group"),
     "NotSealed": ReasonInfo(True, _A, 1, "the group is still being written"),
     "Unreadable": ReasonInfo(True, _A, 6, "no copy of the group can be read now"),
-    "StaleCopy": ReasonInfo(True, _A, 5, "that copy no longer counts; ask for the group again"),
-    "StaleEpoch": ReasonInfo(True, _N, 5, "the group has changed since the epoch that was named"),
-    "StaleReport": ReasonInfo(True, _N, 5, "the report is about a copy or a decision that has passed"),
-    "StaleMove": ReasonInfo(True, _N, 5, "that move is over"),
-    "MoveInProgress": ReasonInfo(True, _A, 1, "the group is moving"),
-    "MoveTooSoon": ReasonInfo(True, _A, 1, "moves of one group are spaced by a growing back-off"),
-    "AlreadyThere": ReasonInfo(True, _N, 6, "the target has a copy already"),
+    "StaleCopy": ReasonInfo(True, _A, 5, "that copy is no longer valid; look the group up again"),
+    "StaleEpoch": ReasonInfo(True, _N, 5, "the group has changed since the expected epoch"),
+    "StaleReport": ReasonInfo(True, _N, 5, "the report refers to an outdated copy or decision"),
+    "StaleMove": ReasonInfo(True, _N, 5, "that migration has already ended"),
+    "MoveInProgress": ReasonInfo(True, _A, 1, "the group is migrating"),
+    "MoveTooSoon": ReasonInfo(True, _A, 1, "the group is in backoff after a failed migration"),
+    "AlreadyThere": ReasonInfo(True, _N, 6, "the target already has a copy"),
     "AlreadyEvicting": ReasonInfo(True, _N, 6, "the group is being evicted"),
-    "Recompute": ReasonInfo(True, _N, 1, "the group is moving and the caller prefers to recompute"),
-    "LayoutMismatch": ReasonInfo(True, _N, 2, "the same group id was named with another key, other sizes or another checksum"),
-    "ManifestMismatch": ReasonInfo(True, _N, 1, "the bytes are not those of the manifest"),
+    "Recompute": ReasonInfo(True, _N, 1, "the group is migrating and the caller prefers to recompute"),
+    "LayoutMismatch": ReasonInfo(True, _N, 2, "the group exists with a different key, block sizes or checksum algorithm"),
+    "ManifestMismatch": ReasonInfo(True, _N, 1, "the data does not match the manifest"),
     # places
-    "NoSpace": ReasonInfo(True, _A, 1, "no room now; eviction has been started"),
+    "NoSpace": ReasonInfo(True, _A, 1, "no free capacity; eviction has started"),
     "UnknownNode": ReasonInfo(True, _N, 6, "no such node or store is registered"),
-    "NodeNotReady": ReasonInfo(True, _A, 1, "the node has lapsed, is draining or has not told its inventory yet"),
-    "Fenced": ReasonInfo(True, _N, 5, "a later registration, term or number has replaced the sender"),
-    "StoreRegressed": ReasonInfo(True, _N, 5, "a node has a copy newer than the directory's store; the store is an old one"),
-    "NotStored": ReasonInfo(True, _A, 1, "the directory's metadata store takes no changes now; nothing has happened"),
+    "NodeNotReady": ReasonInfo(True, _A, 1, "the node is unreachable, is draining or has not sent its inventory yet"),
+    "Fenced": ReasonInfo(True, _N, 5, "a later registration, term or sequence number has superseded the sender"),
+    "StoreRegressed": ReasonInfo(True, _N, 5, "the metadata store is out of date: a node has a newer copy"),
+    "NotStored": ReasonInfo(True, _A, 1, "the metadata store is not writable; nothing was changed"),
     # nodes
     "Incomplete": ReasonInfo(True, _N, 1, "not all blocks have been written"),
     "NotVerified": ReasonInfo(True, _A, 1, "the copy is not verified yet"),
-    "Freeing": ReasonInfo(True, _A, 5, "the copy is being freed; no new guards"),
+    "Freeing": ReasonInfo(True, _A, 5, "the copy is being freed, so new guards are refused"),
     "UnknownGuard": ReasonInfo(True, _N, 6, "no such guard"),
     "TierFailed": ReasonInfo(False, _A, 1, "the tier failed"),
-    "Corrupt": ReasonInfo(True, _N, 1, "the bytes do not match their checksums"),
+    "Corrupt": ReasonInfo(True, _N, 1, "the data does not match its checksums"),
     # clients
-    "DeadlineReached": ReasonInfo(False, _N, 3, "the deadline came before the answer; the outcome may be unknown"),
-    "Unreachable": ReasonInfo(True, _A, 4, "no answer came from the peer and nothing was sent that could have an effect"),
-    "BreakerOpen": ReasonInfo(True, _A, 4, "the peer failed repeatedly; calls to it are held back"),
-    "RateLimited": ReasonInfo(True, _A, 1, "the client's own rate limit"),
-    "AttemptsUsed": ReasonInfo(True, _A, 1, "the named number of attempts is used up"),
-    "Degraded": ReasonInfo(True, _N, 1, "the configured degradation says no"),
-    "Cancelled": ReasonInfo(True, _N, 1, "the caller cancelled it and it surely did not happen"),
+    "DeadlineReached": ReasonInfo(False, _N, 3, "the call timed out; the outcome may be unknown"),
+    "Unreachable": ReasonInfo(True, _A, 4, "the peer did not respond; the call had no effect"),
+    "BreakerOpen": ReasonInfo(True, _A, 4, "the circuit breaker is open after repeated failures of the peer"),
+    "RateLimited": ReasonInfo(True, _A, 1, "the client-side rate limit was reached"),
+    "AttemptsUsed": ReasonInfo(True, _A, 1, "the retry limit was reached"),
+    "Degraded": ReasonInfo(True, _N, 1, "refused by the configured degradation mode"),
+    "Cancelled": ReasonInfo(True, _N, 1, "the caller cancelled the call; it had no effect"),
 }
 
 DOOR: Final = frozenset({"Early", "WindowFull", "Overloaded"})
@@ -129,13 +129,13 @@ class Refusal:
 
 
 class PinfoldError(Exception):
-    """Everything pinfold raises."""
+    """Base class of pinfold's exceptions."""
 
     exit_code = 1
 
 
 class RefusalError(PinfoldError):
-    """Raised when a call was refused: the caller's to handle; `refusal.info.retry` says what may be sent again."""
+    """A call was refused. `refusal.reason` is the cause, and `refusal.info.retry` indicates whether to retry."""
 
     def __init__(self, refusal: Refusal) -> None:
         super().__init__(str(refusal))
@@ -144,11 +144,11 @@ class RefusalError(PinfoldError):
 
 
 class PeerError(PinfoldError):
-    """Raised when bytes from a peer are no message of ours; the bytes are dropped, the peer is named."""
+    """A peer sent an invalid message. The message is dropped and the peer is logged."""
 
 
 class WorldError(PinfoldError):
-    """Raised when a disk, device, store or network failed. `definite`: did it surely not happen?"""
+    """A disk, device, store or network failed. `definite` is true if the operation certainly had no effect."""
 
     def __init__(self, message: str, *, definite: bool = True) -> None:
         super().__init__(message)
@@ -156,7 +156,7 @@ class WorldError(PinfoldError):
 
 
 class InvariantViolation(AssertionError):
-    """Raised when an invariant is broken (`core/invariants.py`). A bug of ours: never caught, never retried."""
+    """An invariant (`core/invariants.py`) was violated. This is a bug in pinfold: do not catch or retry it."""
 
     def __init__(self, invariant: str, what: str, story: tuple[str, ...] = ()) -> None:
         tail = "".join(f"\n    {line}" for line in story)

@@ -1,6 +1,6 @@
-# A cluster on one machine, watched by Prometheus and Grafana: `make release`, then `docker compose --file deploy/compose.yml up --build`.
-# All is on the machine's own network, at 127.0.0.1 alone: engines there, in containers or not, read from the nodes as fast as they can.
-# The dashboard is at http://127.0.0.1:3000. To ask: `docker compose --file deploy/compose.yml exec directory pinfold status`
+# A single-host cluster with Prometheus and Grafana: `make release`, then `docker compose --file deploy/compose.yml up --build`.
+# All services use host networking and listen only on 127.0.0.1, so local engines, containerized or not, read at full speed.
+# The dashboard is at http://127.0.0.1:3000. Status: `docker compose --file deploy/compose.yml exec directory pinfold status`
 name: pinfold
 
 x-pinfold: &pinfold
@@ -8,13 +8,13 @@ x-pinfold: &pinfold
   image: pinfold
   network_mode: host
   restart: unless-stopped
-  stop_grace_period: 1m # a node writes to its disk what is in memory alone (node.stop_limit)
+  stop_grace_period: 1m # a node flushes memory to SSD on shutdown (node.stop_limit)
   depends_on: {keys: {condition: service_completed_successfully}}
-  environment: {PINFOLD_CONFIG: /etc/pinfold/pinfold.toml, PINFOLD_KEYS_FILE: /etc/pinfold/admin.key} # for what `exec` runs
+  environment: {PINFOLD_CONFIG: /etc/pinfold/pinfold.toml, PINFOLD_KEYS_FILE: /etc/pinfold/admin.key} # for commands run with `exec`
   volumes: ["keys:/etc/pinfold", "data:/var/lib/pinfold"]
 
 services:
-  keys: # makes them at the first start
+  keys: # creates the access keys on first start
     <<: *pinfold
     command: keys cluster /etc/pinfold --nodes n1,n2 --endpoints tcp://127.0.0.1:7400
     depends_on: {}

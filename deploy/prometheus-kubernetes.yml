@@ -1,4 +1,4 @@
-# The same for a Prometheus in Kubernetes, which finds the pods of deploy/kubernetes/ by itself.
+# Prometheus configuration for Kubernetes, with service discovery for the pods of deploy/kubernetes/.
 rule_files: [alerts.yml]
 
 scrape_configs:

@@ -1,12 +1,11 @@
-"""Values of attrs classes as MessagePack and back, many times faster than through the plain form, and in the same bytes.
+"""Fast MessagePack serialization of attrs classes, for messages and metadata records.
 
-    packer = Packer(Command)                 # or any other type that `core/plain.py` knows
-    data = packer.encode(command)            # msgpack of `plain.pack(command)`
-    packer.decode(data)                      # what `plain.unpack` makes of it; refused where that refuses it
+    packer = Packer(Command)                 # or any other type that `core/plain.py` supports
+    data = packer.encode(command)            # the same bytes as msgpack of `plain.pack(command)`
+    packer.decode(data)                      # accepts and rejects the same input as `plain.unpack`
 
-`core/plain.py` says what a value is; this says the same faster, for messages and records. msgspec checks types, lengths, enums
-and names in C while it reads, and a function that is written for each class, once, makes objects of what it has read. Its text is
-made of the names in our own classes: no byte that is read can become a part of it.
+`core/plain.py` defines the format. Here msgspec validates types, lengths, enums and names in C, and a function generated once per
+class builds the objects. The generated code is derived only from class definitions, never from input data.
 """
 
 from __future__ import annotations

@@ -59,7 +59,7 @@ def compose(
     kind = type(message)
     name = PAYLOAD_FIELDS.get(kind)
     if name is None:
-        raise MisuseError(f"{kind.__name__} is no message: it is not in core.events.Message")
+        raise MisuseError(f"{kind.__name__} is not a message type (core.events.Message)")
     envelope = Envelope(Peer(source), store, (), (), 0, message)
     payload: list[list[Block]] = []
     if name:
@@ -76,7 +76,7 @@ def compose(
     except PlainError as error:
         raise MisuseError(f"{kind.__name__} can't be encoded: {error}") from error
     if len(data) > limits.head_bytes_max:
-        raise Oversize(f"{kind.__name__}: an envelope of {len(data)} bytes is above head_bytes_max, {limits.head_bytes_max}")
+        raise Oversize(f"{kind.__name__}: an envelope of {len(data)} bytes exceeds head_bytes_max ({limits.head_bytes_max})")
     return data, payload
 
 
@@ -94,13 +94,15 @@ def _block(buffer: Any) -> Block:
 def _blocks(buffers: Sequence[Any], limits: Limits) -> tuple[list[Block], int]:
     """The blocks of a payload, and their size. Raises `Oversize`, `MisuseError`."""
     if len(buffers) > limits.blocks_max:
-        raise Oversize(f"{len(buffers)} blocks are above blocks_max, {limits.blocks_max}")
+        raise Oversize(f"{len(buffers)} blocks exceed blocks_max ({limits.blocks_max})")
     blocks = [_block(buffer) for buffer in buffers]
     sizes = [len(block) for block in blocks]
     total = sum(sizes)
     if total > limits.frame_bytes_max and (total > limits.message_bytes_max or max(sizes) > limits.frame_bytes_max):
-        raise Oversize(f"a block of {max(sizes)} bytes, {total} in all: frame_bytes_max is {limits.frame_bytes_max}, "
-                       f"message_bytes_max {limits.message_bytes_max}")  # fmt: skip
+        raise Oversize(
+            f"payload too large: largest block {max(sizes)} bytes, total {total} (frame_bytes_max is {limits.frame_bytes_max}, "
+            f"message_bytes_max is {limits.message_bytes_max})"
+        )  # fmt: skip
     return blocks, total
 
 
@@ -127,10 +129,10 @@ def _frames(blocks: Sequence[Block], limits: Limits) -> list[list[Block]]:
 def decode(frames: Sequence[Buffer], *, limits: Limits = LIMITS) -> tuple[Peer, Any]:
     """`(source, message)` from what `encode` gave. Raises `BadBytes`, `UnknownType`, `Oversize`, `WrongVersion`."""
     if not frames:
-        raise BadBytes("a message of no frames")
+        raise BadBytes("the message has no frames")
     envelopes = open_parcel(frames[0], limits=limits)
     if len(envelopes) != 1:
-        raise BadBytes(f"one message was expected, there are {len(envelopes)}")
+        raise BadBytes(f"expected one message, got {len(envelopes)}")
     envelope = open_envelope(envelopes[0], limits=limits)
     finish(envelope, frames[1:])
     return envelope.source, envelope.message
@@ -149,11 +151,11 @@ def open_parcel(frame: Buffer, *, limits: Limits = LIMITS) -> list[memoryview]:
         size = _LENGTH.unpack_from(view, at)[0] if begin <= len(view) else 0
         at = begin + size
         if size > limits.head_bytes_max:
-            raise Oversize(f"an envelope of {size} bytes is above head_bytes_max, {limits.head_bytes_max}")
+            raise Oversize(f"an envelope of {size} bytes exceeds head_bytes_max ({limits.head_bytes_max})")
         if at > len(view):
-            raise BadBytes("a parcel that was cut off")
+            raise BadBytes("truncated message batch")
         if len(envelopes) == limits.parcel_messages_max:
-            raise Oversize(f"more messages in a parcel than parcel_messages_max, {limits.parcel_messages_max}")
+            raise Oversize(f"a message batch exceeds parcel_messages_max ({limits.parcel_messages_max})")
         envelopes.append(view[begin:at])
     return envelopes
 
@@ -166,10 +168,10 @@ def wrong_version(theirs: int) -> WrongVersion:
 
 def _no_parcel(start: bytes) -> BadBytes | WrongVersion:
     if start[: len(MAGIC)] != MAGIC or len(start) < len(PREFIX):
-        return BadBytes("not a parcel: it does not begin with the magic")
+        return BadBytes("invalid message batch: wrong magic number")
     if start[len(MAGIC)] not in PREFIXES:
         return wrong_version(start[len(MAGIC)])
-    return BadBytes("not a parcel: reserved bits are set")
+    return BadBytes("invalid message batch: reserved bits are set")
 
 
 def open_envelope(data: Buffer, *, limits: Limits = LIMITS) -> Envelope:
@@ -178,19 +180,19 @@ def open_envelope(data: Buffer, *, limits: Limits = LIMITS) -> Envelope:
     try:
         envelope: Envelope = _envelopes.decode(data)
     except UnknownClass as error:
-        raise UnknownType(f"no message of version {VERSION}: {error}") from None
+        raise UnknownType(f"unknown message type in protocol version {VERSION}: {error}") from None
     except PlainError as error:
-        raise BadBytes(f"not a message: {error}") from None
+        raise BadBytes(f"invalid message: {error}") from None
     if max(len(envelope.source), len(envelope.store)) > limits.name_chars_max:
-        raise Oversize(f"a source or store name is longer than name_chars_max, {limits.name_chars_max}")
+        raise Oversize(f"a source or store name exceeds name_chars_max ({limits.name_chars_max})")
     if envelope.groups:
         _check_groups(envelope.groups, limits)
     if envelope.groups or envelope.blocks:
         name = PAYLOAD_FIELDS[type(envelope.message)]
         if not name or (envelope.groups and envelope.blocks):
-            raise BadBytes(f"{type(envelope.message).__name__} with a payload that it can't have")
+            raise BadBytes(f"{type(envelope.message).__name__} has an unexpected payload")
         if len(envelope.blocks) > limits.blocks_max:
-            raise Oversize(f"more blocks than blocks_max, {limits.blocks_max}")
+            raise Oversize(f"the block count exceeds blocks_max ({limits.blocks_max})")
         setattr(envelope.message, name, envelope.blocks)
     return envelope
 
@@ -198,26 +200,26 @@ def open_envelope(data: Buffer, *, limits: Limits = LIMITS) -> Envelope:
 def _check_groups(groups: Sequence[Sequence[int]], limits: Limits) -> None:
     """Compare all that is announced with its limit. Raises `BadBytes`, `Oversize`."""
     if not all(groups) or min(map(min, groups)) < 0:
-        raise BadBytes("a payload frame without a block, or a block of less than no bytes, is announced")
+        raise BadBytes("the envelope declares a payload frame without blocks, or a negative block size")
     if sum(map(len, groups)) > limits.blocks_max:
-        raise Oversize(f"more blocks than blocks_max, {limits.blocks_max}")
+        raise Oversize(f"the block count exceeds blocks_max ({limits.blocks_max})")
     sizes = [sum(group) for group in groups]
     if max(sizes) > limits.frame_bytes_max:
-        raise Oversize(f"a payload frame of {max(sizes)} bytes is above frame_bytes_max, {limits.frame_bytes_max}")
+        raise Oversize(f"a payload frame of {max(sizes)} bytes exceeds frame_bytes_max ({limits.frame_bytes_max})")
     if sum(sizes) > limits.message_bytes_max:
-        raise Oversize(f"a payload of {sum(sizes)} bytes is above message_bytes_max, {limits.message_bytes_max}")
+        raise Oversize(f"a payload of {sum(sizes)} bytes exceeds message_bytes_max ({limits.message_bytes_max})")
 
 
 def finish(envelope: Envelope, frames: Sequence[Buffer]) -> None:
     """Give its message the payload that followed, as views into `frames`, which are kept alive by them. Raises `BadBytes`."""
     groups = envelope.groups
     if len(frames) != len(groups):
-        raise BadBytes(f"{len(groups)} payload frames were announced, there are {len(frames)}")
+        raise BadBytes(f"expected {len(groups)} payload frames, got {len(frames)}")
     blocks: list[memoryview] = []
     for sizes, frame in zip(groups, frames, strict=True):
         view = memoryview(frame).toreadonly()
         if view.nbytes != sum(sizes):
-            raise BadBytes(f"a payload frame of {sum(sizes)} bytes was announced, it has {view.nbytes}")
+            raise BadBytes(f"expected a payload frame of {sum(sizes)} bytes, got {view.nbytes}")
         if len(sizes) == 1:
             blocks.append(view)
             continue

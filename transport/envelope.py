@@ -126,4 +126,4 @@ def _payload_field(kind: type) -> str:
 PAYLOAD_FIELDS: Final[dict[type, str]] = {kind: _payload_field(kind) for kind in TYPES.values()}
 
 if len(TYPES) != len(get_args(Message)) + len(get_args(Control)):
-    raise TypeError("two classes that travel have one name")
+    raise TypeError("two message classes have the same name")

@@ -82,9 +82,9 @@ class PolledBase(ABC):
         self._check_process()
         with self._lock:
             if self._closing or self._closed:
-                raise WireClosed("the wire is closed; the message was not queued")
+                raise WireClosed("the transport is closed; the message was not queued")
             if len(self._posts) >= self.limits.posts_max:
-                raise WireBusy(f"posts_max, {self.limits.posts_max}, is reached; the message was not queued")
+                raise WireBusy(f"the queue is full (posts_max is {self.limits.posts_max}); the message was not queued")
             self._posts.append((target, message))
             os.eventfd_write(self._wake_fd, 1)
 
@@ -101,14 +101,16 @@ class PolledBase(ABC):
     def _check(self) -> None:
         """Checked in every call of the owner. Raises `WireClosed`, `MisuseError`."""
         if self._closed:
-            raise WireClosed("the wire is closed")
+            raise WireClosed("the transport is closed")
         self._check_process()
         if threading.get_ident() != self._owner:
-            raise MisuseError("a wire belongs to the thread that made it; other threads post(), wake() or close()")
+            raise MisuseError(
+                "a transport belongs to the thread that created it; other threads may only post(), wake() or close()"
+            )
 
     def _check_process(self) -> None:
         if os.getpid() != self._process:
-            raise MisuseError("a wire does not survive a fork: make a new one in the child")
+            raise MisuseError("a transport cannot be used after a fork: create a new one in the child")
 
     def _take_posts(self) -> list[tuple[str, Any]]:
         """The messages that other threads have posted. Only the owner sets `_woken`, here, so no call of `wake` is lost."""

@@ -57,7 +57,7 @@ def unpack_part(shot: memoryview) -> tuple[int, int, memoryview] | None:
     if bytes(shot[:2]) != PART_MAGIC:
         return None
     if len(shot) < PART_BYTES or shot[2] not in PREFIXES:
-        raise BadBytes("a frame with a label of another kind")
+        raise BadBytes("a frame has an unexpected label")
     _, _, index, number = _PART.unpack(shot[:PART_BYTES])
     return index, number, shot[PART_BYTES:]
 
@@ -242,7 +242,7 @@ class Seats:
         if sitting is not None:
             if sitting.identity == identity:
                 return "", ""
-            return "WrongSource", f"this connection is {sitting.identity}, and can't speak as {identity}"
+            return "WrongSource", f"this connection belongs to {sitting.identity} and cannot send as {identity}"
         holder = self._by_identity.get(identity)
         if holder is not None:
             if connected(holder.route):
@@ -253,7 +253,7 @@ class Seats:
                 if not connected(seat.route):
                     self.leave(seat)
             if len(self) >= self._limits.clients_max:
-                return "WireBusy", f"all seats are taken (clients_max is {self._limits.clients_max})"
+                return "WireBusy", f"too many clients (clients_max is {self._limits.clients_max})"
         seat = self._by_route[route] = Seat(identity, route, Outbox(self._limits, self._total), Untaken(self._limits))
         if not is_endpoint(identity):
             self._by_identity[identity] = seat
@@ -296,7 +296,7 @@ class Assembler:
         self.drop(connection)
         payload_bytes = sum(map(sum, envelope.groups))
         if self._bytes + payload_bytes > self._limits.assembly_bytes_max:
-            raise Oversize(f"incomplete messages have reached assembly_bytes_max, {self._limits.assembly_bytes_max}")
+            raise Oversize(f"incomplete messages have reached assembly_bytes_max ({self._limits.assembly_bytes_max})")
         self._bytes += payload_bytes
         self._partials[connection] = _Partial(envelope, source, payload_bytes, now_ms + self._limits.assembly_ms)
 
@@ -310,7 +310,7 @@ class Assembler:
         announced = sum(partial.envelope.groups[len(partial.frames)])
         if frame.nbytes != announced:  # before it is kept: the limit on incomplete messages goes by what was announced
             self.drop(connection)
-            raise BadBytes(f"a payload frame of {announced} bytes was announced, it has {frame.nbytes}")
+            raise BadBytes(f"expected a payload frame of {announced} bytes, got {frame.nbytes}")
         partial.frames.append(frame)
         if len(partial.frames) < len(partial.envelope.groups):
             return None

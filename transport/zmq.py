@@ -108,7 +108,7 @@ class _ZmqWire(PolledBase):
             self._turn(until_ms)
             if self._closing:
                 self.close()
-                raise WireClosed("the wire was closed by another thread")
+                raise WireClosed("the transport was closed by another thread")
             if self._fatal is not None:
                 raise self._fatal
             if self._inbox or self._news or self._woken or self.ready_fds or self._now_ms >= until_ms:
@@ -239,9 +239,9 @@ class _ZmqWire(PolledBase):
     def _why_not(self, endpoint: Peer) -> str:
         """Why we don't speak to a server; "" if we do."""
         if self._key is None and key_of(endpoint):
-            return "its address has a key, so we need one: name its file (keys.file)"
+            return "the endpoint requires authentication: set keys.file to an access key file"
         if self._key is not None and not key_of(endpoint):
-            return "we have a key, and its address has none: it is tcp://HOST:PORT#KEY"
+            return "an access key is configured, but the endpoint has no server key: use tcp://HOST:PORT#KEY"
         return ""
 
     def _route_to(self, endpoint: Peer) -> bytes:
@@ -364,7 +364,7 @@ class _ZmqWire(PolledBase):
         self._version = VERSION
         try:
             if len(frames) != 1:
-                raise BadBytes("a message of several frames")
+                raise BadBytes("unexpected multipart message")
             part = unpack_part(frames[0])
             if part is not None:
                 done = self._assembler.add(connection, *part)
@@ -387,8 +387,8 @@ class _ZmqWire(PolledBase):
             raise wrong_version(self._version)
         if self.store_id and envelope.store not in ("", self.store_id):
             raise WrongStore(
-                f"the peer belongs to store {envelope.store}, this is {self.store_id}: a wrong address, or a directory that has "
-                "lost its metadata. Then stop it, and say `pinfold restore`, with a backup or --from-nodes"
+                f"the peer belongs to store {envelope.store}, expected {self.store_id}: check the address. If the directory has "
+                "lost its metadata, stop it and run `pinfold restore` with a backup or --from-nodes"
             )
         source = self._admit(connection, envelope)
         if source is None:
@@ -405,7 +405,7 @@ class _ZmqWire(PolledBase):
         message = envelope.message
         if isinstance(message, Welcome):
             if key_of(envelope.source) != key_of(link.endpoint):
-                raise WrongSource(f"{link.endpoint} says that it is {envelope.source}")
+                raise WrongSource(f"{link.endpoint} identifies itself as {envelope.source}")
             before = link.state
             if link.welcomed(message.nonce, self._now_ms):
                 if before is not LinkState.UP and envelope.source == link.endpoint:  # else there is a proxy or tunnel between
@@ -446,7 +446,7 @@ class ClientWire(_ZmqWire):
 
     def __init__(self, identity: str, *, store_id: str = "", limits: Limits = LIMITS, key: KeyPair | None = None) -> None:
         if not identity or is_endpoint(identity):
-            raise MisuseError(f"{identity!r} is no identity of a client")
+            raise MisuseError(f"{identity!r} is not a valid client identity")
         super().__init__(identity, store_id, limits, key)
 
     def _tell_returned(self, endpoint: Peer) -> None:
@@ -474,7 +474,7 @@ class ServerWire(_ZmqWire):
         self._router = Router(bind, limits, key, self._may_come)
         if not advertise and (without_key(self._router.address).startswith(_ANYWHERE) or not is_endpoint(self._router.address)):
             self._router.close()
-            raise CannotBind(f"{bind} is reachable under no one address: give the one that peers shall use (--advertise)")
+            raise CannotBind(f"cannot derive an advertised address from {bind}: pass --advertise tcp://HOST:PORT")
         super().__init__(advertise or self._router.address, store_id, limits, key)
         self.address = Peer(self.name)
         self._seats = Seats(limits, self._total)
@@ -488,7 +488,7 @@ class ServerWire(_ZmqWire):
             self._listener = listen()
         except OSError as error:
             self._router.close()
-            raise CannotBind(f"no socket for peers on this machine: {error}") from error
+            raise CannotBind(f"cannot create the socket for same-host peers: {error}") from error
         self._near_name = name_of(self._listener)
         self._plain = listen_plain(without_key(self._router.address)) if plain or key is None else None
         if self._plain is not None:
@@ -566,7 +566,7 @@ class ServerWire(_ZmqWire):
                 return None
         if key not in self._guests.roles:
             self.counters.rejections += 1
-            self._note(address, UnknownKey.__name__, f"key {key} is not on the list")
+            self._note(address, UnknownKey.__name__, f"key {key} is not on the allowlist")
             return False
         return True
 
@@ -580,9 +580,9 @@ class ServerWire(_ZmqWire):
         an address: we connect to it. Raises `UnknownKey`, `WrongSource`."""
         key = self._router.last_key()
         if key not in self._guests.roles:
-            raise UnknownKey(f"key {key} has been withdrawn")
+            raise UnknownKey(f"key {key} has been revoked")
         if key_of(source) != key or (is_endpoint(source) and not self._guests.is_server(source)):
-            raise WrongSource(f"the owner of key {key} says to be {source}")
+            raise WrongSource(f"key {key} may not identify as {source}")
 
     def _renew_guests(self, now_ms: int) -> None:
         """Keep the list up to date: read it, or ask the directory for it. Who is no longer on it is cut off."""
@@ -603,7 +603,7 @@ class ServerWire(_ZmqWire):
         """Close what is open to and from keys that were withdrawn."""
         for seat in self._seats.all():
             if not self._guests.role_of(seat.identity):
-                self._note(seat.identity, UnknownKey.__name__, "its key has been withdrawn")
+                self._note(seat.identity, UnknownKey.__name__, "its key has been revoked")
                 self.counters.abandoned += self._seats.leave(seat)
                 self._router.estrange(seat.route)
                 self._assembler.drop(seat.route)
@@ -618,7 +618,7 @@ class ServerWire(_ZmqWire):
     def _why_not(self, endpoint: Peer) -> str:
         why_not = super()._why_not(endpoint)
         if not why_not and self._key is not None and not self._guests.role_of(endpoint):
-            return "its key is not on the list"
+            return "its key is not on the allowlist"
         return why_not
 
     # ---- from anybody -------------------------------------------------------------------------------------
@@ -630,7 +630,7 @@ class ServerWire(_ZmqWire):
         self._answer_gate()
         why = self._router.why_full()
         if why:
-            self._note(self.name, CannotConnect.__name__, f"nobody else can connect to this server: {why}")
+            self._note(self.name, CannotConnect.__name__, f"this server cannot accept more connections: {why}")
         self.counters.hung_up += self._router.hang_up(now_ms - self.limits.stranger_ms)
         for pipe, since_ms in list(self._coming.values()):
             if now_ms - since_ms >= self.limits.stranger_ms:
@@ -643,7 +643,7 @@ class ServerWire(_ZmqWire):
             return  # gone again
         except OSError as error:
             # Who waits at the door is turned away with it, and goes by ZeroMQ, as all others from now on.
-            self._note(self.name, CannotConnect.__name__, f"peers on this machine go the long way from now on: {error}")
+            self._note(self.name, CannotConnect.__name__, f"the direct socket failed; same-host peers now use ZeroMQ: {error}")
             self._near_name = ""
             self._selector.forget(listener.fileno())
             listener.close()
@@ -702,7 +702,7 @@ class ServerWire(_ZmqWire):
             size = sum(map(len, frames))
             if size > self.limits.stranger_bytes_max:
                 most = self.limits.stranger_bytes_max
-                self._refuse(route, Oversize(f"who has not greeted says at most {most} bytes, these are {size}"))
+                self._refuse(route, Oversize(f"a message of {size} bytes exceeds the limit of {most} before the handshake"))
                 return
         self._take(route, frames)
 
@@ -734,7 +734,7 @@ class ServerWire(_ZmqWire):
             self._prove(source)
         nonce = message.nonce if isinstance(message, Hello) else ""
         if isinstance(message, Hello) and message.identity != source:
-            raise WrongSource(f"{source} greets as {message.identity}")
+            raise WrongSource(f"{source} sent a handshake as {message.identity}")
         reason, detail = self._seats.admit(source, route, self._connected)
         if reason:
             self._note(source, reason, detail)

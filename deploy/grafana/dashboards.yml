@@ -1,4 +1,4 @@
-# Grafana shows each file of this folder: there is dashboard.json.
+# Grafana loads every dashboard in this folder, including dashboard.json.
 apiVersion: 1
 providers:
   - {name: pinfold, type: file, options: {path: /etc/grafana/dashboards}}

@@ -1,4 +1,4 @@
-# Where Grafana asks: the Prometheus of compose.yml.
+# Grafana's data source: the Prometheus of compose.yml.
 apiVersion: 1
 datasources:
   - {name: Prometheus, type: prometheus, access: proxy, url: "http://127.0.0.1:9090", isDefault: true, jsonData: {timeInterval: 15s}}

@@ -1,11 +1,11 @@
-# The directory, with its volume. There is one for a cluster: `replicas` stays 1.
+# The directory and its volume. A cluster has one directory: keep `replicas` at 1.
 apiVersion: v1
 kind: Service
 metadata: {name: pinfold-directory}
 spec:
   selector: {app: pinfold-directory}
   ports: [{name: pinfold, port: 7400}]
-  publishNotReadyAddresses: true # one that can't commit answers questions all the same
+  publishNotReadyAddresses: true # a directory that cannot commit still serves queries
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -29,7 +29,7 @@ spec:
             - --metrics=0.0.0.0:9400
             - --data=/var/lib/pinfold/directory
             - --key=/etc/pinfold/directory.key
-          env: # for what `kubectl exec` runs
+          env: # for commands run with `kubectl exec`
             - {name: PINFOLD_CONFIG, value: /etc/pinfold/pinfold.toml}
             - {name: PINFOLD_KEYS_FILE, value: /etc/pinfold/admin.key}
           ports: [{name: pinfold, containerPort: 7400}, {name: metrics, containerPort: 9400}]
@@ -48,6 +48,6 @@ spec:
               - {key: admin.key, path: admin.key}
               - {key: allowed, path: allowed}
               - {key: pinfold.toml, path: pinfold.toml}
-  volumeClaimTemplates: # an SSD: each command waits for it
+  volumeClaimTemplates: # use an SSD: every command waits for a disk sync
     - metadata: {name: data}
       spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 20Gi}}}

@@ -1,5 +1,5 @@
-# The nodes. Their disks come and go with their pods, so before one is stopped its groups move to the others.
-# If they shall keep their disks, give them a volumeClaimTemplate, and leave out `lifecycle` and node.ephemeral.
+# The storage nodes. Their disks are ephemeral, so each node is drained before its pod stops.
+# For persistent disks, add a volumeClaimTemplate and remove `lifecycle` and node.ephemeral.
 apiVersion: v1
 kind: Service
 metadata: {name: pinfold-node}
@@ -7,7 +7,7 @@ spec:
   clusterIP: None
   selector: {app: pinfold-node}
   ports: [{name: pinfold, port: 7401}]
-  publishNotReadyAddresses: true # the directory has to reach a node before that is ready
+  publishNotReadyAddresses: true # the directory must reach a node before the node is ready
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -56,7 +56,7 @@ spec:
           ports: [{name: pinfold, containerPort: 7401}, {name: metrics, containerPort: 9400}]
           livenessProbe: {httpGet: {path: /livez, port: metrics}, periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 6}
           readinessProbe: {httpGet: {path: /readyz, port: metrics}, timeoutSeconds: 5}
-          resources: {requests: {cpu: "2", memory: 6Gi}} # --dram, and what the process needs
+          resources: {requests: {cpu: "2", memory: 6Gi}} # --dram plus process overhead
           volumeMounts:
             - {name: keys, mountPath: /etc/pinfold/pinfold.toml, subPath: pinfold.toml}
             - {name: keys, mountPath: /etc/pinfold/node.key, subPathExpr: node-$(PINFOLD_NODE_NAME).key}

@@ -1,6 +1,6 @@
-"""The entry point of the command `pinfold`. It needs nothing but Python; the commands behind it need the extras.
+"""The `pinfold` command line. This entry point has no dependencies; the commands need the extras.
 
-`root` has the global options and the list of commands with the module of each; `shared` has what all of them use.
+`root` has the global options and maps each command to its module. `shared` has the helpers that all commands use.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             raise
         sentence = str(error)
         if extra is not None:
-            sentence = f"this needs {library}, which is not installed: pip install 'pinfold[{extra}]'"
+            sentence = f"this command needs {library}, which is not installed: pip install 'pinfold[{extra}]'"
         print(f"pinfold: {sentence}", file=sys.stderr)
         return 2
     except KeyboardInterrupt:

@@ -36,29 +36,38 @@ def open_store(settings: Settings, folder: Path, *, copied: bool = False, cluste
 @shared
 @pass_given
 def backup(given: Given, target: Path) -> None:
-    """Copy the directory's metadata to the new folder TARGET. The directory may go on meanwhile."""
+    """Back up the directory's metadata.
+
+    Copies it to the new folder TARGET. The directory can keep running.
+    """
     settings = given.config.settings
-    _keeps_records(settings, "there is nothing to copy")
+    _keeps_records(settings, "there is nothing to back up")
     with open_store(settings, settings.directory.data) as store:
         store.backup(target)
     with open_store(settings, target) as copy:
         groups = len(copy.load()["groups"])
-    given.data({"backup": str(target), "groups": groups}, lambda: [f"{target} has the records of {groups} groups"])
+    given.data({"backup": str(target), "groups": groups}, lambda: [f"backed up the records of {groups} groups to {target}"])
 
 
 @click.command()
 @click.argument("source", metavar="[BACKUP]", required=False, type=click.Path(path_type=Path))
-@click.option("--from-nodes", is_flag=True, help="There is no backup: begin anew with what nodes and stores have.")
-@click.option("--free-newer", is_flag=True, help="Let nodes and stores free what the backup does not know.")
-@sets("directory.cluster", "--cluster", metavar="ID", help="With --from-nodes: whose, as the `mark` on a node's disk says.")
+@click.option("--from-nodes", is_flag=True, help="Rebuild the metadata from nodes and shared stores, without a backup.")
+@click.option("--free-newer", is_flag=True, help="Delete data on nodes and shared stores that is not in the backup.")
+@sets(
+    "directory.cluster",
+    "--cluster",
+    metavar="ID",
+    help="With --from-nodes: the cluster ID, from the `mark` file on a node's disk.",
+)
 @sets("directory.data", "--data", metavar="FOLDER")
 @shared
 @pass_given
 def restore(given: Given, source: Path | None, from_nodes: bool, free_newer: bool) -> None:
-    """Let the directory go on from BACKUP, from a copy that is in the place of its metadata already, or from no metadata at all.
+    """Restore or rebuild the directory's metadata.
 
-    The directory must not run. What was in its place is kept beside it. Sessions end, and nodes register again. What they and the
-    stores have is taken in when they tell of it, also what was made after the backup.
+    Restores from BACKUP, from a copy that is already in the metadata folder, or with --from-nodes from no metadata at all. Stop
+    the directory first. The previous metadata is kept next to the folder. All sessions end and nodes register again. Groups that
+    nodes and shared stores report are recovered, including those written after the backup.
     """
     from ..backends.base import StoreBusy, StoreError
     from ..backends.lmdb_place import is_locked
@@ -68,11 +77,11 @@ def restore(given: Given, source: Path | None, from_nodes: bool, free_newer: boo
     settings = given.config.settings
     data = settings.directory.data
     if from_nodes and (source or free_newer):
-        raise click.UsageError("--from-nodes goes with no backup, and takes in all that there is")
+        raise click.UsageError("--from-nodes cannot be combined with BACKUP or --free-newer")
     if not from_nodes:
-        _keeps_records(settings, "it can't go on from a copy. If its folder is lost, say --from-nodes")
+        _keeps_records(settings, "a backup cannot be restored. If the metadata folder is lost, pass --from-nodes")
     if data.is_dir() and is_locked(data):
-        raise StoreBusy(f"a directory has the store in {data} open; end it first")
+        raise StoreBusy(f"a directory has the store in {data} open; stop it first")
     fresh = data.with_name(f"{data.name}.restoring")
     shutil.rmtree(fresh, ignore_errors=True)
     cluster = (settings.directory.cluster or _marked(settings)) if from_nodes else ""
@@ -84,7 +93,7 @@ def restore(given: Given, source: Path | None, from_nodes: bool, free_newer: boo
         state = Directory.blank(cluster, own.shard, own.shards) if from_nodes else Directory.load(store.load())
         beyond = restoring.beyond(int(time.time()))
         if beyond <= max(state.meta.revision, store.term):
-            raise StoreError("the clock of this machine is behind the metadata: set it, and restore again")
+            raise StoreError("this host's clock is behind the metadata: correct it and restore again")
         machine = Directory(settings.directory_config(), state)
         sessions = len(state.sessions)
         writes = machine.restore(0, beyond, cluster=cluster, adopt=not free_newer).persist
@@ -97,17 +106,17 @@ def restore(given: Given, source: Path | None, from_nodes: bool, free_newer: boo
     document = {"data": str(data), "groups": groups, "sessions_ended": sessions, "kept": str(kept) if kept else ""}
     lines = [f"{data} is restored; {sessions} sessions have ended"]
     if free_newer:
-        lines += [f"it knows {groups} groups, and frees what its nodes and stores have besides"]
+        lines += [f"{groups} groups restored; all other data on nodes and shared stores will be deleted"]
     else:
-        lines += [f"it knows {groups} groups in stores, and takes in all that its nodes and stores have, when they tell it"]
-    lines += [f"what was there is in {kept}"] if kept else []
+        lines += [f"{groups} groups restored in shared stores; others will be recovered as nodes and stores report them"]
+    lines += [f"the previous metadata is in {kept}"] if kept else []
     given.data(document, lambda: lines)
 
 
 def _keeps_records(settings: Settings, else_what: str) -> None:
     """Raises ConfigError if the directory has its records in memory alone."""
     if settings.directory.store == "memory":
-        raise ConfigError(f"directory.store is memory, so that each start makes the records from nodes and stores: {else_what}")
+        raise ConfigError(f"directory.store is memory, so each start rebuilds the metadata from nodes and stores: {else_what}")
 
 
 def _of_another_version(settings: Settings) -> list[str]:
@@ -132,8 +141,8 @@ def _marked(settings: Settings) -> str:
     found = found or _of_another_version(settings)
     if len(found) == 1:
         return found[0]
-    what = f"the folders here are those of clusters {', '.join(found)}" if found else "no folder here has a mark"
-    raise ConfigError(f"whose nodes? {what}. Say --cluster ID: the first word in the file `mark` of a node's disk (DATA/ssd)")
+    what = f"the local folders belong to clusters {', '.join(found)}" if found else "no local folder has an ownership marker"
+    raise ConfigError(f"unknown cluster ID: {what}. Pass --cluster ID, the first word of the file DATA/ssd/mark on a node")
 
 
 def _aside(data: Path) -> Path | None:

@@ -31,56 +31,58 @@ def _mutant(_context: click.Context, _option: click.Parameter, name: str | None)
     if name is None or name in MUTANTS:
         return name or ""
     near = get_close_matches(name, MUTANTS, 1, 0.5)
-    hint = f"did you mean {near[0]!r}?" if near else "the file chaos/faults/__init__.py lists them"
-    raise click.BadParameter(f"there is no mutant {name!r}; {hint}")
+    hint = f"did you mean {near[0]!r}?" if near else "see chaos/faults/__init__.py for the list"
+    raise click.BadParameter(f"unknown mutant {name!r}; {hint}")
 
 
 @click.command("check")
 @shared
-@click.option("--world", "worlds", multiple=True, metavar="NAME", help="A world of specs/worlds; may be given more than once.")
-@click.option("--all", "every", is_flag=True, help="All worlds of the fast tier.")
-@click.option("--deep", is_flag=True, help="With --all: the deep tier too.")
-@click.option("--mutant", callback=_mutant, metavar="NAME", help="Seed this fault first.")
+@click.option("--world", "worlds", multiple=True, metavar="NAME", help="A bounded configuration from specs/worlds. Repeatable.")
+@click.option("--all", "every", is_flag=True, help="Check all fast configurations.")
+@click.option("--deep", is_flag=True, help="With --all: include the deep configurations.")
+@click.option("--mutant", callback=_mutant, metavar="NAME", help="Inject this known bug first.")
 @click.option(
     "--max-states",
     type=click.IntRange(min=1),
     default=None,
-    help="Stop a world after so many states; default: as its file says.",
+    help="State limit per configuration.  [default: from its file]",
 )
 @click.option(
-    "--jobs", type=click.IntRange(min=1), default=1, show_default=True, help="Worlds at the same time, each in its own process."
+    "--jobs", type=click.IntRange(min=1), default=1, show_default=True, help="Number of parallel processes."
 )
-@click.option("--mutants", is_flag=True, help="Instead: each world with each of the faults that it says it finds.")
-@click.option("--fresh", is_flag=True, help="With --deep: forget the verdicts that are kept.")
+@click.option("--mutants", is_flag=True, help="Check that each configuration detects the mutants that it lists.")
+@click.option("--fresh", is_flag=True, help="With --deep: discard saved results.")
 @click.option(
     "--keep", type=click.Path(file_okay=False, path_type=Path), default=campaign.FOLDER, show_default=True,
-    help="With --deep: where verdicts are kept, so that a run goes on where the last one ended.",
+    help="With --deep: where to save results, so that a run can resume.",
 )
-@click.option("--write-results", type=OLD_FILE, help="With --deep: write the section of the explorer in this page.")
-@click.option("--scenario", type=NEW_FILE, help="Write the first counterexample here, as tests/scenarios has them.")
+@click.option("--write-results", type=OLD_FILE, help="With --deep: update the model checking section of this page.")
+@click.option("--scenario", type=NEW_FILE, help="Write the first counterexample here, in the format of tests/scenarios.")
 @click.option("--itf", type=NEW_FILE, help="Write the first counterexample here, in the Informal Trace Format.")
 @pass_given
 def check_command(
     given: Given, worlds: tuple[str, ...], every: bool, deep: bool, mutant: str, max_states: int | None, jobs: int, mutants: bool,
     fresh: bool, keep: Path, write_results: Path | None, scenario: Path | None, itf: Path | None,
 ) -> int:  # fmt: skip
-    """Explore worlds to their stated budgets: safety, deadlock, and whether rest can be reached from every state.
+    """Model-check the directory and node state machines.
 
-    Exit codes: 0 fine, 3 a limit was reached before everything was seen, 11 deadlock, 12 an invariant is broken, 13 rest can't be
-    reached. With --mutant the fault is meant to be found, and its shortest story is printed. With --mutants, exit code 1 means
-    that a fault was not found.
+    Explores every interleaving of a bounded configuration (a "world") for safety, deadlock and reachability of quiescence. With
+    --mutant, a violation is expected and the shortest counterexample is printed.
+
+    Exit codes: 0 passed, 1 a mutant survived (--mutants), 3 incomplete (limit reached), 11 deadlock, 12 invariant violated, 13
+    quiescence unreachable.
     """
     if worlds and (every or deep):
-        raise click.UsageError("say --world, or --all; not both")
+        raise click.UsageError("pass --world or --all, not both")
     if deep and not every:
-        raise click.UsageError("--deep goes with --all")
+        raise click.UsageError("--deep requires --all")
     if (fresh or write_results) and not deep:
-        raise click.UsageError("--fresh and --write-results go with --deep")
+        raise click.UsageError("--fresh and --write-results require --deep")
     if mutants and (mutant or fresh or write_results):
-        raise click.UsageError("--mutants goes with --world or --all alone")
+        raise click.UsageError("--mutants can only be combined with --world or --all")
     names = explored.choose(worlds, every, deep)
     if not names:
-        raise click.UsageError("name a --world, or say --all")
+        raise click.UsageError("pass --world NAME or --all")
 
     def say(*lines: str) -> None:
         for text in lines:
@@ -88,7 +90,7 @@ def check_command(
         (sys.stderr if given.as_json else sys.stdout).flush()
 
     def tell(checked: explored.Checked, kept: bool = False) -> None:
-        say(*explored.story_of(checked), explored.line(checked) + (" (kept from an earlier run)" if kept else ""))
+        say(*explored.story_of(checked), explored.line(checked) + (" (saved from an earlier run)" if kept else ""))
 
     if mutants:
         return _mutants(given, names, jobs, say)
@@ -109,7 +111,7 @@ def _mutants(given: Given, names: Sequence[str], jobs: int, say: Callable[..., N
     alive = [f"{checked.world} with {checked.mutant}" for checked in found if explored.lives(checked)]
     given.data(
         {"mutants": [asdict(checked) for checked in found], "alive": alive},
-        lambda: [f"{len(found)} worlds with a fault, {len(alive)} of them not found{': ' * bool(alive)}{', '.join(alive)}"],
+        lambda: [f"{len(found)} mutants checked, {len(alive)} survived{': ' * bool(alive)}{', '.join(alive)}"],
     )
     return int(bool(alive))
 
@@ -135,44 +137,47 @@ def _write(results: Sequence[explored.Checked], scenario: Path | None, itf: Path
 def _seeds(text: str) -> range:
     first, dots, last = text.partition("..")
     if not (first.isdecimal() and last.isdecimal() and dots) or int(last) < int(first):
-        raise BadRun(f"--seeds takes FROM..TO, as 0..99, not {text!r}")
+        raise BadRun(f"--seeds takes FROM..TO, such as 0..99, not {text!r}")
     return range(int(first), int(last) + 1)
 
 
 @click.command("simulate")
 @shared
-@click.option("--seed", type=click.IntRange(min=0), help="What a run comes from: its cluster, its callers, its faults.")
-@click.option("--seeds", metavar="FROM..TO", help="All these seeds, one after the other.")
-@click.option("--steps", type=click.IntRange(min=1), help=f"How much callers and faults do ({simulator.STEPS} by default).")
-@click.option("--seconds", type=click.FloatRange(min=0, min_open=True), help="Virtual time to go on for, instead of --steps.")
-@click.option("--profile", type=click.Choice(list(PROFILES)), default="storm", show_default=True, help="What goes wrong.")
-@click.option("--mutant", type=click.Choice(sorted(MUTANTS)), default=None, metavar="NAME", help="Seed this fault first.")
-@click.option("--actions", metavar="JSON", help="Do these instead of what the seed stands for: [[name, [numbers]], ...].")
-@click.option("--shrink", is_flag=True, help="Look for fewer actions that fail alike.")
-@click.option("--twice", is_flag=True, help="Each seed in two processes with different PYTHONHASHSEED; digests must be equal.")
-@click.option("--jobs", type=click.IntRange(min=1), default=1, show_default=True, help="Seeds at the same time.")
-@click.option("--last", default=simulator.LAST, show_default=True, help="How many events a failure shows.")
+@click.option("--seed", type=click.IntRange(min=0), help="Random seed that determines the cluster, workload and faults.")
+@click.option("--seeds", metavar="FROM..TO", help="Run a range of seeds.")
+@click.option("--steps", type=click.IntRange(min=1), help=f"Number of client and fault actions.  [default: {simulator.STEPS}]")
+@click.option("--seconds", type=click.FloatRange(min=0, min_open=True), help="Virtual time to simulate, instead of --steps.")
+@click.option("--profile", type=click.Choice(list(PROFILES)), default="storm", show_default=True, help="Fault profile.")
+@click.option("--mutant", type=click.Choice(sorted(MUTANTS)), default=None, metavar="NAME", help="Inject this known bug first.")
+@click.option("--actions", metavar="JSON", help="Replay these actions instead of generating them: [[name, [numbers]], ...].")
+@click.option("--shrink", is_flag=True, help="Minimize the actions that reproduce a failure.")
+@click.option("--twice", is_flag=True, help="Check determinism: run each seed with two values of PYTHONHASHSEED.")
+@click.option("--jobs", type=click.IntRange(min=1), default=1, show_default=True, help="Number of seeds to run in parallel.")
+@click.option("--last", default=simulator.LAST, show_default=True, help="Number of events to print on failure.")
 @click.option("--trace", type=click.Path(path_type=Path, dir_okay=False), help="Write the events of one --seed here.")
-@click.option("--history", type=click.Path(path_type=Path, dir_okay=False), help="Write what clients were told here.")
+@click.option("--history", type=click.Path(path_type=Path, dir_okay=False), help="Write the client history here.")
 @pass_given
 def simulate(
     given: Given, seed: int | None, seeds: str | None, steps: int | None, seconds: float | None, profile: str,
     mutant: str | None, actions: str | None, shrink: bool, twice: bool, jobs: int, last: int, trace: Path | None,
     history: Path | None,
 ) -> int:  # fmt: skip
-    """Run clusters from seeds: every event checked, faults counted, then to rest, then what clients were told.
+    """Run deterministic simulations with fault injection.
 
-    Exit codes: 0 fine, 3 a fault of the profile never happened (or the history could not be judged), 12 an invariant is broken,
-    13 no rest. With --mutant the fault is meant to be found.
+    Checks invariants after every event, runs the cluster to quiescence, then checks the client history. With --mutant, a
+    violation is expected.
+
+    Exit codes: 0 passed, 3 a fault of the profile never occurred or the history check was inconclusive, 12 invariant violated, 13
+    no quiescence.
     """
     if (seed is None) == (seeds is None):
-        raise click.UsageError("name a --seed, or --seeds FROM..TO")
+        raise click.UsageError("pass --seed N or --seeds FROM..TO")
     if steps is not None and seconds is not None:
-        raise click.UsageError("--steps and --seconds are two ways to say one thing")
+        raise click.UsageError("pass --steps or --seconds, not both")
     if seeds is not None and (trace or history or actions or shrink):
-        raise click.UsageError("--trace, --history, --actions and --shrink take one --seed")
+        raise click.UsageError("--trace, --history, --actions and --shrink require a single --seed")
     if twice and (actions or shrink):
-        raise click.UsageError("--twice runs what seeds stand for: no --actions, no --shrink")
+        raise click.UsageError("--twice cannot be combined with --actions or --shrink")
 
     def tell(outcome: Outcome) -> None:
         for text in [*simulator.story_of(outcome), simulator.line(outcome)]:
@@ -196,9 +201,9 @@ def _actions(text: str) -> list[object]:
     try:
         found = json.loads(text)
     except ValueError as error:
-        raise BadRun(f"--actions is no JSON: {error}") from None
+        raise BadRun(f"--actions is not valid JSON: {error}") from None
     if not isinstance(found, list):
-        raise BadRun("--actions is a list of [name, [numbers]]")
+        raise BadRun("--actions must be a list of [name, [numbers]]")
     return found
 
 
@@ -208,16 +213,19 @@ CODES: Final = {"ok": 0, "violated": 12, "unknown": 3}
 
 @click.group()
 def history() -> None:
-    """Look at recorded histories of clients (specs/history.md)."""
+    """Check recorded client histories."""
 
 
 @history.command()
 @click.argument("files", nargs=-1, required=True, type=click.Path(path_type=Path))
-@click.option("--budget", type=click.IntRange(min=1), help="Steps of one search, where answers carry no revision.")
+@click.option("--budget", type=click.IntRange(min=1), help="Search step limit, for responses that carry no revision.")
 @shared
 @pass_given
 def check(given: Given, files: tuple[Path, ...], budget: int | None) -> int:
-    """Check FILES. Exit code 0: ok; 12: no correct run can show this; 3: a search has met its bound, nobody can tell."""
+    """Check history files for linearizability.
+
+    Exit codes: 0 passed, 3 inconclusive (search limit reached), 12 violation. See specs/history.md.
+    """
     from ..chaos.history import load
     from ..chaos.history.check import check as judge
     from ..chaos.history.search import BUDGET

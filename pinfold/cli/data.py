@@ -38,27 +38,30 @@ RANGE = {"default": "0:0", "callback": _range, "metavar": "FIRST:LAST", "show_de
 
 @click.command()
 @click.argument("source", default="-", type=click.File("rb"), metavar="[FILE]")
-@click.option("--tenant", default="default", show_default=True, help="Whose it is.")
-@click.option("--model", default="bytes", show_default=True, help="Which model made it.")
-@click.option("--model-revision", default="0", show_default=True, help="Which revision of it.")
-@click.option("--prefix", default="", help="What stands before, all of it: a hash. By default, one of the bytes up to here.")
+@click.option("--tenant", default="default", show_default=True, help="Tenant that owns the data.")
+@click.option("--model", default="bytes", show_default=True, help="Model that produced the data.")
+@click.option("--model-revision", default="0", show_default=True, help="Model revision.")
+@click.option("--prefix", default="", help="Hash of the whole prefix.  [default: a hash of the input so far]")
 @click.option("--layers", help="Layer range.", **RANGE)  # type: ignore[arg-type]
 @click.option("--heads", help="Head range.", **RANGE)  # type: ignore[arg-type]
 @click.option("--tokens", help="Token range.", **RANGE)  # type: ignore[arg-type]
-@click.option("--dtype", default="uint8", show_default=True, help="What the bytes are.")
-@click.option("--checksum", default="xxh3", show_default=True, type=click.Choice(NAMES), help="Of each block.")
+@click.option("--dtype", default="uint8", show_default=True, help="Element type of the data.")
+@click.option("--checksum", default="xxh3", show_default=True, type=click.Choice(NAMES), help="Block checksum algorithm.")
 @click.option("--block-bytes", type=SIZE, help="Size of a block; the last may be smaller.  [default: blocks.bytes]")
-@click.option("--group-blocks", default=8, show_default=True, type=click.IntRange(1, 4096), help="Blocks in a group.")
-@click.option("--node", default="", help="Where to; by default the directory chooses.")
-@click.option("--tier", default="dram", show_default=True, type=click.Choice(("dram", "ssd")), help="The tier wished for.")
-@click.option("--request", default="", help="The request that it belongs to.")
-@click.option("--priority", default=0, help="Weighs against eviction.")
-@click.option("--recompute-cost", default=0, help="Weighs against eviction.")
-@click.option("--ttl", default="0", type=DURATION, help="After which it is the first to be evicted.")
+@click.option("--group-blocks", default=8, show_default=True, type=click.IntRange(1, 4096), help="Blocks per group.")
+@click.option("--node", default="", help="Preferred node. By default the directory chooses.")
+@click.option("--tier", default="dram", show_default=True, type=click.Choice(("dram", "ssd")), help="Preferred tier.")
+@click.option("--request", default="", help="Request ID to label the groups with.")
+@click.option("--priority", default=0, help="Higher values delay eviction under the `cost` policy.")
+@click.option("--recompute-cost", default=0, help="Higher values delay eviction under the `cost` policy.")
+@click.option("--ttl", default="0", type=DURATION, help="Idle time after which the `ttl` policy evicts it first.")
 @shared
 @pass_given
 def put(given: Given, /, source: BinaryIO, **options: Any) -> None:
-    """Store a file, or stdin, as groups of blocks. Prints the id of each group, in order."""
+    """Store a file or stdin as block groups.
+
+    Prints the ID of each group, in order.
+    """
     own = given.config.settings
     group_blocks = options.pop("group_blocks")
     block_bytes = options.pop("block_bytes") or own.blocks.bytes
@@ -140,18 +143,21 @@ def _read_whole(source: BinaryIO, size: int) -> bytes:
 
 @click.command()
 @click.argument("groups", nargs=-1, required=True, type=GROUP, metavar="GROUP...")
-@click.option("--output", type=click.Path(dir_okay=False, path_type=Path), help="A file; it appears when it is whole.")
+@click.option("--output", type=click.Path(dir_okay=False, path_type=Path), help="Output file, created atomically.")
 @click.option(
-    "--policy", default="source", show_default=True, help="What to do while a group moves.",
+    "--policy", default="source", show_default=True, help="What to do if a group is migrating.",
     type=click.Choice([each.name.lower() for each in MovePolicy]),
 )  # fmt: skip
-@click.option("--near", default="", help="The node to read from, if it can be chosen.")
+@click.option("--near", default="", help="Preferred node to read from.")
 @shared
 @pass_given
 def get(given: Given, groups: tuple[GroupId, ...], output: Path | None, policy: str, near: str) -> None:
-    """Write the bytes of groups, one after the other, to stdout or a file. Every block is verified."""
+    """Read groups to stdout or a file.
+
+    Concatenates the groups in order and verifies every block's checksum.
+    """
     if given.as_json and output is None:
-        raise click.UsageError("bytes and JSON can't both go to stdout: say --output FILE")
+        raise click.UsageError("data and JSON can't both go to stdout: pass --output FILE")
     partial = output.with_name(f".{output.name}.part") if output is not None else None
     done: list[dict[str, Any]] = []
     try:
@@ -211,7 +217,7 @@ def described(caller: Caller, group: GroupId) -> answers.Described:
 @shared
 @pass_given
 def stat(given: Given, group: GroupId) -> None:
-    """Print the record of a group: state, copies, holds, access."""
+    """Show a group's state, copies and holds."""
     with Caller(given) as caller:
         record = described(caller, group)
     given.data({"group": group} | plain(record), lambda: _record_lines(group, record))
@@ -252,16 +258,16 @@ def pages(caller: Caller, limit: int, **filters: Any) -> Iterator[answers.GroupL
 
 
 @click.command()
-@click.option("--tenant", default="", help="Only this tenant's.")
-@click.option("--model", default="", help="Only of this model.")
-@click.option("--node", default="", help="Only with a copy at this node or store.")
-@click.option("--request", default="", help="Only of this request.")
-@click.option("--block", default="", help="Only with this block id.")
-@click.option("--limit", default=0, type=click.IntRange(min=0), help="At most so many; 0 for all.")
+@click.option("--tenant", default="", help="Filter by tenant.")
+@click.option("--model", default="", help="Filter by model.")
+@click.option("--node", default="", help="Filter by node or shared store.")
+@click.option("--request", default="", help="Filter by request ID.")
+@click.option("--block", default="", help="Filter by block ID.")
+@click.option("--limit", default=0, type=click.IntRange(min=0), help="Maximum number of groups; 0 for all.")
 @shared
 @pass_given
 def ls(given: Given, /, limit: int, **filters: Any) -> None:
-    """List groups, in the order of their ids."""
+    """List groups in ID order."""
     with Caller(given) as caller:
         found = list(pages(caller, limit, **filters))
     given.data({"groups": found}, lambda: [group_line(line) for line in found])
@@ -277,12 +283,15 @@ def group_line(line: answers.GroupLine) -> str:
 
 @click.command()
 @click.argument("groups", nargs=-1, required=True, type=GROUP, metavar="GROUP...")
-@click.option("--each", is_flag=True, help="Each of them, instead of the longest run from the front.")
-@click.option("--near", default="", help="The node to read from, if it can be chosen.")
+@click.option("--each", is_flag=True, help="Locate every group, not just the longest readable prefix.")
+@click.option("--near", default="", help="Preferred node to read from.")
 @shared
 @pass_given
 def locate(given: Given, groups: tuple[GroupId, ...], each: bool, near: str) -> None:
-    """Print where groups can be read. Exit code 6 if the first (or, with --each, any) can't."""
+    """Show where groups can be read.
+
+    Exits with 6 if the first group (with --each, any group) is not readable.
+    """
     with Caller(given) as caller:
         query = commands.Locate(caller.config.client, "", groups, not each, False, NodeName(near))
         found: answers.Located = caller.ask(query)
@@ -293,7 +302,7 @@ def locate(given: Given, groups: tuple[GroupId, ...], each: bool, near: str) -> 
         if first.state < 0:
             raise refused("UnknownGroup", f"{first.group.hex()} is not known")
         name = first.group.hex()
-        raise refused("Unreadable", f"{name} is {State(first.state).name} and has no copy to read now: `pinfold stat {name}`")
+        raise refused("Unreadable", f"{name} is {State(first.state).name} and has no readable copy: see `pinfold stat {name}`")
 
 
 def _route_line(route: answers.Route) -> str:

@@ -56,7 +56,7 @@ def examine(load_config: Callable[[], Config], timeout_ms: int, backups: Path | 
     except ConfigError as error:
         return [*found, Finding("config", FAIL, str(error))]
     given = sum(1 for origin in config.origins.values() if origin != "default")
-    found.append(Finding("config", OK, f"{given} of {len(config.origins)} settings are given, the rest are defaults"))
+    found.append(Finding("config", OK, f"{given} of {len(config.origins)} settings are set, the rest are defaults"))
     settings = config.settings
     if any(finding.verdict == FAIL for finding in found):
         return found
@@ -77,7 +77,7 @@ def _formats() -> Finding:
 def _python() -> Finding:
     now = ".".join(map(str, sys.version_info[:3]))
     if sys.platform != "linux":
-        return Finding("python", FAIL, f"pinfold runs on Linux, this is {sys.platform}")
+        return Finding("python", FAIL, f"pinfold requires Linux, but this is {sys.platform}")
     if sys.version_info >= (3, 15):
         return Finding("python", WARN, f"Python {now} is newer than those pinfold is tested with (3.11 to 3.14)")
     return Finding("python", OK, f"Python {now}")
@@ -90,7 +90,7 @@ def _extras() -> list[Finding]:
             import_module(library)
             known = version(DISTRIBUTIONS.get(library, library))
         except PackageNotFoundError:
-            found.append(Finding(library, OK, "is there, with no version"))
+            found.append(Finding(library, OK, "installed, version unknown"))
         except ImportError as error:
             found.append(Finding(library, FAIL, f"{error}: pip install 'pinfold[server]' (extra {extra})"))
         else:
@@ -103,10 +103,10 @@ def _clock() -> Finding:
     time.sleep(0.01)
     passed_ms = (time.monotonic_ns() - before) / 1e6
     if not 9 <= passed_ms <= 2_000:
-        return Finding("clock", FAIL, f"a pause of 10 ms took {passed_ms:.1f} ms by the monotonic clock; leases would not hold")
+        return Finding("clock", FAIL, f"a 10 ms sleep took {passed_ms:.1f} ms on the monotonic clock; leases would be unreliable")
     if time.gmtime().tm_year < 2024:
-        return Finding("clock", WARN, f"the date is {time.strftime('%Y-%m-%d', time.gmtime())}; only logs rest on it")
-    return Finding("clock", OK, f"monotonic; a pause of 10 ms took {passed_ms:.1f} ms")
+        return Finding("clock", WARN, f"the date is {time.strftime('%Y-%m-%d', time.gmtime())}; this affects only logs")
+    return Finding("clock", OK, f"monotonic; a 10 ms sleep took {passed_ms:.1f} ms")
 
 
 def free_bytes(path: Path) -> int:
@@ -140,12 +140,12 @@ def _store(settings: Settings) -> Finding:
         with LmdbStore(own.data, RECORD_TYPES, owner=whose, shard=own.shard, readonly=True, versions=FORMAT) as store:
             tables = (store if own.store == "lmdb" else CeilingStore(store, tell=str)).load()
             if store.is_copy:
-                what = f"{own.data} is a copy, and may be old: no directory starts from it before `pinfold restore`"
+                what = f"{own.data} is a copy and may be out of date: run `pinfold restore` before starting the directory"
                 return Finding("store", FAIL, what)
-            records = f"{len(tables['groups'])} groups" if own.store == "lmdb" else "records in memory alone"
+            records = f"{len(tables['groups'])} groups" if own.store == "lmdb" else "in-memory metadata"
             return Finding("store", OK, f"{own.data} has store {store.identity.store_id}, term {store.term}, {records}")
     except StoreMissing as error:
-        return Finding("store", WARN, f"{error}; a directory that is started here makes one")
+        return Finding("store", WARN, f"{error}; starting a directory here creates one")
     except StoreError as error:
         return Finding("store", FAIL, str(error))
 
@@ -153,7 +153,7 @@ def _store(settings: Settings) -> Finding:
 def _backup(settings: Settings, where: Path) -> Finding:
     """The newest copy of the metadata in a folder."""
     if settings.directory.store == "memory":
-        return Finding("backup", OK, "none is needed: each start makes the metadata anew from nodes and stores")
+        return Finding("backup", OK, "none is needed: each start rebuilds the metadata from nodes and stores")
     from ..backends.base import StoreError
     from ..backends.lmdb_place import DATA_NAME
     from .backups import open_store
@@ -162,7 +162,7 @@ def _backup(settings: Settings, where: Path) -> Finding:
     files = [copy / DATA_NAME for copy in copies if copy.absolute() != settings.directory.data.absolute()]
     files = sorted([file for file in files if file.is_file()], key=lambda file: file.stat().st_mtime)
     if not files:
-        return Finding("backup", OK, f"there is none in {where}; `pinfold restore --from-nodes` can do without")
+        return Finding("backup", OK, f"none found in {where}; `pinfold restore --from-nodes` works without one")
     newest = files[-1].parent
     hours = (time.time() - files[-1].stat().st_mtime) / 3_600
     try:
@@ -180,7 +180,7 @@ def _shared_stores(settings: Settings) -> list[Finding]:
     for name, store in settings.stores.items():
         what = f"stores.{name}"
         if not store.path.is_dir():
-            found.append(Finding(what, FAIL, f"{store.path} is not a folder; make it, and let all nodes share it"))
+            found.append(Finding(what, FAIL, f"{store.path} is not a folder; create it on storage that all nodes share"))
         elif not os.access(store.path, os.R_OK | os.W_OK | os.X_OK):
             found.append(Finding(what, FAIL, f"{store.path} can't be read and written by this user"))
         else:
@@ -196,10 +196,10 @@ def _memory(settings: Settings) -> Finding:
         lines = Path("/proc/meminfo").read_text(encoding="ascii").splitlines()
         free = next(int(line.split()[1]) * 1024 for line in lines if line.startswith("MemAvailable:"))
     except (OSError, StopIteration, ValueError):
-        return Finding("memory", WARN, "the kernel does not say how much memory is free")
+        return Finding("memory", WARN, "cannot read the available memory from /proc/meminfo")
     wanted = settings.node.dram_bytes
     verdict = OK if free > wanted else FAIL
-    return Finding("memory", verdict, f"{about_size(free)} of memory are free; a node's DRAM tier takes {show_size(wanted)}")
+    return Finding("memory", verdict, f"{about_size(free)} of memory is free; a node's DRAM tier needs {show_size(wanted)}")
 
 
 def _disk(settings: Settings) -> Finding:
@@ -209,7 +209,7 @@ def _disk(settings: Settings) -> Finding:
         return Finding("disk", FAIL, f"{settings.node.data} can't be used: {error.strerror}")
     wanted = settings.node.ssd_bytes
     verdict = OK if free > wanted else WARN
-    sentence = f"{about_size(free)} are free for {settings.node.data}; the SSD tier may take {show_size(wanted)}"
+    sentence = f"{about_size(free)} is free for {settings.node.data}; the SSD tier may use {show_size(wanted)}"
     return Finding("disk", verdict, sentence)
 
 
@@ -222,23 +222,23 @@ def _cluster(settings: Settings, origins: Mapping[str, str], timeout_ms: int) ->
         report = probe.status(endpoint, timeout_ms, client_key(settings.keys.file))
     except WorldError as error:
         verdict = FAIL if origins["client.endpoints"] != "default" else WARN
-        why = probe.why_unreached(endpoint) or "somebody listens there: a directory, and has its address the right #KEY?"
+        why = probe.why_unreached(endpoint) or "the port is open: check that it is a directory and that #KEY is correct"
         return [Finding("directory", verdict, f"{error}; {why}")], False
     nodes = [line for line in report.nodes if not line.store]
     missing = [line.node for line in nodes if not (line.alive and line.ready)]
     verdict = OK if nodes and not missing else WARN
-    sentence = f"{endpoint} answers; {len(nodes) - len(missing)} of {len(nodes)} nodes are ready"
+    sentence = f"{endpoint} is reachable; {len(nodes) - len(missing)} of {len(nodes)} nodes are ready"
     found = [Finding("directory", verdict, sentence + (f", but not {', '.join(missing)}" if missing else ""))]
     if report.trouble:
-        found.append(Finding("groups", FAIL, f"no new ones are taken: {report.trouble}"))
+        found.append(Finding("groups", FAIL, f"new groups are refused: {report.trouble}"))
     for line in nodes:
         if any(fill.short for fill in line.tiers):
-            found.append(Finding("node", WARN, f"the disk of {line.node} has less room than it was given (`pinfold status`)"))
+            found.append(Finding("node", WARN, f"the disk of {line.node} has less space than configured (`pinfold status`)"))
         if line.stuck:
             found.append(Finding("node", WARN, f"{line.node} is stuck: {line.stuck[0]} (`pinfold status`)"))
         why = probe.why_unreached(line.address) if line.alive else ""
         if why:
-            what = f"{line.node} can't be reached from here at {line.address}: {why}. Is the port open, node.advertise right?"
+            what = f"{line.node} is unreachable from this host at {line.address}: {why}. Check the firewall and node.advertise"
             found.append(Finding("node", FAIL, what))
     return found, True
 
@@ -252,18 +252,21 @@ def _port(settings: Settings, reachable: bool) -> Finding:
     host, _, port = bind.removeprefix("tcp://").rpartition(":")
     host = "0.0.0.0" if host == "*" else host.strip("[]")
     if reachable and (settings.directory.advertise or bind) in map(without_key, settings.client.endpoints):
-        return Finding("port", OK, f"{bind} is in use by the directory that answers")
+        return Finding("port", OK, f"{bind} is in use by the running directory")
     if can_bind(host, int(port)):
         return Finding("port", OK, f"{bind} is free")
-    return Finding("port", FAIL, f"{bind} is in use, or is no address of this machine")
+    return Finding("port", FAIL, f"{bind} is in use, or is not an address of this host")
 
 
 @click.command()
-@click.option("--backups", type=click.Path(path_type=Path), help="Where backups are.  [default: beside directory.data]")
+@click.option("--backups", type=click.Path(path_type=Path), help="Folder of backups.  [default: next to directory.data]")
 @shared
 @pass_given
 def doctor(given: Given, backups: Path | None) -> int:
-    """Look at this machine, its settings and the cluster; one line for each thing. Exit code 1 if something fails."""
+    """Diagnose the host, configuration and cluster.
+
+    Prints one line per check. Exits with 1 if any check fails.
+    """
     timeout_ms = 1_000
     findings = examine(lambda: given.config, timeout_ms, backups)
     failed = sum(1 for finding in findings if finding.verdict == FAIL)
@@ -276,15 +279,18 @@ def doctor(given: Given, backups: Path | None) -> int:
 
 @click.group()
 def config() -> None:
-    """Look at the settings."""
+    """Inspect the configuration."""
 
 
 @config.command()
-@click.option("--origin", is_flag=True, help="Say for each value who has set it.")
+@click.option("--origin", is_flag=True, help="Show where each value was set.")
 @shared
 @pass_given
 def show(given: Given, origin: bool) -> None:
-    """Print every setting as it is now, as a file that --config can read."""
+    """Print the effective settings as TOML.
+
+    The output can be passed to --config.
+    """
     rows = given.config.rows()
     document = [{"key": row.key, "value": row.value} | ({"origin": row.origin} if origin else {}) for row in rows]
     given.data(document, lambda: _toml(given, origin))

@@ -9,16 +9,16 @@ from typing import Final
 from ..core.errors import REFUSALS, PinfoldError, Retry
 
 MEANINGS: Final = {
-    0: "it happened",
-    1: "it failed or was refused",
-    2: "usage or configuration",
-    3: "nobody can tell whether it happened; of a check: a limit was reached before everything was seen",
-    4: "nobody could be reached; it surely did not happen",
-    5: "fenced or stale: somebody or something newer has taken over",
-    6: "not found, or there already",
-    11: "`pinfold check`: a state that is not at rest, and nothing can happen any more (deadlock)",
-    12: "`pinfold check`, `pinfold history check`: an invariant is broken; no correct run can show this",
-    13: "`pinfold check`: a state from which rest can't be reached (liveness)",
+    0: "Success.",
+    1: "The operation failed or was refused.",
+    2: "Usage or configuration error.",
+    3: "The outcome is unknown. For a check: a limit was reached before it completed.",
+    4: "The cluster is unreachable. The operation had no effect.",
+    5: "Fenced or stale: a newer process or decision has taken over.",
+    6: "Not found, or already exists.",
+    11: "`pinfold check`: deadlock.",
+    12: "`pinfold check`, `simulate`, `history check`: an invariant is violated.",
+    13: "`pinfold check`, `simulate`: quiescence is unreachable (liveness).",
 }
 
 MODULES: Final = (

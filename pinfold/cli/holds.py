@@ -19,7 +19,7 @@ from ..settings.units import show_duration
 from .calls import Caller, ready
 from .shared import COPY, DURATION, GROUP, HOLD, F, Given, pass_given, shared
 
-SESSION = click.option("--session", default="", metavar="NAME", help="The session that has the hold, from command to command.")
+SESSION = click.option("--session", default="", metavar="NAME", help="Named session that keeps the hold between commands.")
 LEASE = click.option(
     "--lease", default="0", type=DURATION, metavar="DURATION",
     help="The session's lease.  [default: 10m with a name, else client.lease]",
@@ -30,25 +30,28 @@ LOOK_MS = 200
 
 
 def _taking(command: F) -> F:
-    request = click.option("--request", default="", help="The request for which it is held.")
+    request = click.option("--request", default="", help="Request ID to label the hold with.")
     return SESSION(LEASE(request(command)))
 
 
 @click.command()
 @click.argument("group", type=GROUP)
-@click.option("--copy", "copy_id", default=None, type=COPY, help="This copy; any readable one by default.")
+@click.option("--copy", "copy_id", default=None, type=COPY, help="Copy to pin.  [default: any readable copy]")
 @click.option(
-    "--policy", default="source", show_default=True, help="What to do while the group moves.",
+    "--policy", default="source", show_default=True, help="What to do if the group is migrating.",
     type=click.Choice([each.name.lower() for each in MovePolicy]),
 )  # fmt: skip
-@click.option("--near", default="", help="The node to read from, if it can be chosen.")
+@click.option("--near", default="", help="Preferred node to read from.")
 @_taking
 @shared
 @pass_given
 def pin(
     given: Given, group: GroupId, copy_id: CopyId | None, policy: str, near: str, session: str, lease: int, request: str
 ) -> None:
-    """Keep a copy of a group: it is not evicted, and not moved unless the mover insists. Prints the hold's id."""
+    """Protect a copy from eviction and migration.
+
+    Prints the hold ID. Only `move --allow-pinned` migrates a pinned group.
+    """
     body = commands.Pin(group, copy_id or NO_COPY, MovePolicy[policy.upper()], request, NodeName(near))
     _hold(given, session, lease, body, commands.Unpin)
 
@@ -59,7 +62,10 @@ def pin(
 @shared
 @pass_given
 def ref(given: Given, group: GroupId, session: str, lease: int, request: str) -> None:
-    """Keep a group readable somewhere: it is not evicted, but may move. Prints the hold's id."""
+    """Protect a group from eviction.
+
+    The group can still migrate. Prints the hold ID.
+    """
     _hold(given, session, lease, commands.Ref(group, request), commands.Unref)
 
 
@@ -92,9 +98,9 @@ def _tell(given: Given, caller: Caller, taken: answers.Pinned | answers.Referred
 
 def _release(given: Given, session: str, hold: HoldId | None, everything: bool, body: Callable[[HoldId], Any]) -> None:
     if (hold is None) == (not everything):
-        raise click.UsageError("name one hold, or say --all to end the session with all of its holds")
+        raise click.UsageError("pass one hold ID, or --all to close the session and release all its holds")
     if session.startswith("client/"):  # the owner of a session without a name, as `top` shows it
-        raise click.UsageError(f"{session} names a process (HOST:PID) and no session: end it, and its holds go with its lease")
+        raise click.UsageError(f"{session} is a process (HOST:PID), not a session: stop it, and its holds expire with its lease")
     with Caller(given, session=session) as caller:
         if hold is not None:
             released: answers.Released = caller.do(body(hold))
@@ -107,8 +113,8 @@ def _release(given: Given, session: str, hold: HoldId | None, everything: bool, 
 
 
 def _releasing(command: F) -> F:
-    session = click.option("--session", required=True, metavar="NAME", help="The session that has it.")
-    everything = click.option("--all", "everything", is_flag=True, help="End all holds of the session, of both kinds.")
+    session = click.option("--session", required=True, metavar="NAME", help="Named session that owns the hold.")
+    everything = click.option("--all", "everything", is_flag=True, help="Release all pins and refs of the session.")
     return click.argument("hold", required=False, type=HOLD)(session(everything(command)))
 
 
@@ -117,7 +123,7 @@ def _releasing(command: F) -> F:
 @shared
 @pass_given
 def unpin(given: Given, hold: HoldId | None, session: str, everything: bool) -> None:
-    """End a pin of a named session."""
+    """Release a pin of a named session."""
     _release(given, session, hold, everything, commands.Unpin)
 
 
@@ -126,7 +132,7 @@ def unpin(given: Given, hold: HoldId | None, session: str, everything: bool) -> 
 @shared
 @pass_given
 def unref(given: Given, hold: HoldId | None, session: str, everything: bool) -> None:
-    """End a reference of a named session."""
+    """Release a ref of a named session."""
     _release(given, session, hold, everything, commands.Unref)
 
 

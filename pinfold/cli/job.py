@@ -85,19 +85,25 @@ def _of_model(context: click.Context, _: click.Parameter, model: str | None) -> 
 def _job_options(command: F) -> F:
     file = click.Path(dir_okay=False, path_type=Path)
     for flag, kind, default, metavar, text in (
-        ("--report", file, None, "FILE", "Write a page with plots there."),
-        ("--block-bytes", click.IntRange(1, 1 << 26), 4_096, "N", "Bytes of one block."),
+        ("--report", file, None, "FILE", "Write an HTML report with plots to this file."),
+        ("--block-bytes", click.IntRange(1, 1 << 26), 4_096, "N", "Block size."),
         ("--group-blocks", click.IntRange(1, 256), 4, "N", "Consecutive blocks in a group."),
-        ("--requests", click.IntRange(1, 1_000_000), None, "N", f"By default all of a trace, {REQUESTS} of the generator."),
+        (
+            "--requests",
+            click.IntRange(1, 1_000_000),
+            None,
+            "N",
+            f"Number of requests.  [default: the whole trace, or {REQUESTS} generated]",
+        ),
         ("--trace", None, "", "FILE", "A trace in the Mooncake format, instead of the built-in generator."),
-        ("--seed", click.IntRange(0, 2**62), 0, "N", "Fixes the generated workload, the moves and the faults."),
+        ("--seed", click.IntRange(0, 2**62), 0, "N", "Random seed for the workload, migrations and faults."),
     ):
         shown = isinstance(default, int)
         command = click.option(flag, type=kind, default=default, metavar=metavar, help=text, show_default=shown)(command)
     sizes = click.Choice(tuple(MODELS))
     model = click.option(
         "--model", type=sizes, callback=_of_model, expose_value=False, is_eager=True,
-        help="Blocks as large as 16 tokens of such a model are.",
+        help="Size blocks to hold 16 tokens of this model.",
     )  # fmt: skip
     return model(command)
 
@@ -148,8 +154,8 @@ def _problems(report: Report) -> list[str]:
 
 
 @click.command()
-@click.option("--clients", type=click.IntRange(1, 16), default=3, show_default=True, help="Client processes.")
-@click.option("--keep", is_flag=True, help="Leave the cluster's folder where it is.")
+@click.option("--clients", type=click.IntRange(1, 16), default=3, show_default=True, help="Number of client processes.")
+@click.option("--keep", is_flag=True, help="Keep the cluster's data folder.")
 @_job_options
 @shared
 @pass_given
@@ -157,9 +163,10 @@ def demo(
     given: Given, seed: int, trace: str, requests: int | None, group_blocks: int, block_bytes: int, report: Path | None,
     clients: int, keep: bool,
 ) -> int:  # fmt: skip
-    """The main job: a cluster of processes under clients that verify every byte, under moves, three kills and a pause.
+    """Run a demo cluster with injected faults.
 
-    Memory is a third of what the trace touches. Exits with 1 for any violation, wrong byte, leaked hold or orphaned copy.
+    Clients verify every byte during migrations, three process kills and a pause. Memory holds a third of the trace's working set.
+    Exits with 1 on any invariant violation, corrupt read, leaked hold or orphaned copy.
     """
     from ..job.demo import JobOptions, JobRun
 
@@ -185,7 +192,7 @@ def _run(given: Given, make: Callable[[], JobRun], command: list[str], page: Pat
     """Make the run (here a trace that is none is refused), then run it."""
     job = make()
     if job.options.faults and len(job.requests) < REQUESTS_MIN:
-        raise click.UsageError(f"a demo takes at least {REQUESTS_MIN} requests: its faults need room between them")
+        raise click.UsageError(f"a demo needs at least {REQUESTS_MIN} requests to space out its faults")
     with _Judged(command) as judged:
         report = job.run()
         judged.passed = report.ok
@@ -196,11 +203,13 @@ def _run(given: Given, make: Callable[[], JobRun], command: list[str], page: Pat
 
 
 @click.command()
-@click.option("--embedded", is_flag=True, help="The machines in one process, one client, in file order: counts to the block.")
-@click.option("--no-bytes", is_flag=True, help="With --embedded: leave payloads out.")
-@click.option("--capacity", callback=_capacity, metavar="SIZE|unbounded", help="Of all nodes: 64MiB, 1500blocks or unbounded.")
-@click.option("--policy", type=click.Choice(sorted(POLICIES)), default="lru", show_default=True, help="What is evicted first.")
-@click.option("--clients", type=click.IntRange(1, 16), default=3, show_default=True, help="Client processes.")
+@click.option("--embedded", is_flag=True, help="Run in one process with one client, for exact hit counts.")
+@click.option("--no-bytes", is_flag=True, help="With --embedded: omit payloads.")
+@click.option(
+    "--capacity", callback=_capacity, metavar="SIZE|unbounded", help="Total node capacity: 64MiB, 1500blocks or unbounded."
+)
+@click.option("--policy", type=click.Choice(sorted(POLICIES)), default="lru", show_default=True, help="Eviction policy.")
+@click.option("--clients", type=click.IntRange(1, 16), default=3, show_default=True, help="Number of client processes.")
 @_job_options
 @shared
 @pass_given
@@ -208,13 +217,13 @@ def replay(
     given: Given, seed: int, trace: str, requests: int | None, group_blocks: int, block_bytes: int, report: Path | None,
     clients: int, policy: str, capacity: str | None, no_bytes: bool, embedded: bool,
 ) -> int:  # fmt: skip
-    """Replay a trace: the main job without faults.
+    """Replay a request trace without faults.
 
-    By default the nodes have room for a third of the blocks that the trace touches; a remote store has half as much besides.
+    By default the nodes hold a third of the trace's working set, and a shared store adds half of their capacity.
     """
     _check_report(report)
     if no_bytes and not embedded:
-        raise click.UsageError("--no-bytes goes with --embedded: between processes bytes are what is shown")
+        raise click.UsageError("--no-bytes requires --embedded")
     count = requests if requests is not None or trace else REQUESTS
     if embedded:
         return _embedded(given, (seed, trace, count), (group_blocks, block_bytes, policy, capacity, not no_bytes), report)
@@ -254,18 +263,25 @@ def _embedded(
 
 
 @click.command()
-@click.option("--minutes", type=click.FloatRange(0.1, 100_000), default=20, show_default=True, help="How long it goes on.")
-@click.option("--seed", type=click.IntRange(0, 2**62), default=0, show_default=True, help="Fixes the faults and the workload.")
-@click.option("--clients", type=click.IntRange(1, 16), default=3, show_default=True, help="Client processes.")
-@click.option("--keep", is_flag=True, help="Leave the cluster's folder where it is.")
-@click.option("--report", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE", help="Write a page with plots there.")
+@click.option("--minutes", type=click.FloatRange(0.1, 100_000), default=20, show_default=True, help="Duration in minutes.")
+@click.option(
+    "--seed", type=click.IntRange(0, 2**62), default=0, show_default=True, help="Random seed for the faults and workload."
+)
+@click.option("--clients", type=click.IntRange(1, 16), default=3, show_default=True, help="Number of client processes.")
+@click.option("--keep", is_flag=True, help="Keep the cluster's data folder.")
+@click.option(
+    "--report",
+    type=click.Path(dir_okay=False, path_type=Path),
+    metavar="FILE",
+    help="Write an HTML report with plots to this file.",
+)
 @shared
 @pass_given
 def soak(given: Given, minutes: float, seed: int, clients: int, keep: bool, report: Path | None) -> int:
-    """The main job with the shipped defaults, under one fault after the other: kills, pauses and full disks of every party.
+    """Run a soak test with continuous faults.
 
-    Exits with 1 for any wrong byte, a put that was lost without a rule that allows it, a process that ended by itself, growth of
-    memory or open files, or a history of the clients that could not have happened.
+    Runs the demo workload with default settings while injecting kills, pauses and full disks. Exits with 1 on a corrupt read, an
+    unexplained lost write, an unexpected process exit, a memory or file descriptor leak, or an inconsistent client history.
     """
     from ..job.demo import JobOptions
     from ..job.soak import SoakRun

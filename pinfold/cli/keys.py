@@ -41,17 +41,23 @@ ROLE = click.option(
 
 @click.group()
 def keys() -> None:
-    """Make keys, and say who may come to the cluster. The directory sees a change of its list at once."""
+    """Manage access keys for authentication.
+
+    The directory applies changes to its allowlist immediately.
+    """
 
 
 @keys.command()
 @click.argument("folder", type=click.Path(path_type=Path))
 @ROLE
-@click.option("--name", default="", help="Of the file; by default it is called after its role.")
+@click.option("--name", default="", help="Key file name.  [default: derived from the role]")
 @shared
 @pass_given
 def new(given: Given, folder: Path, role: str, name: str) -> None:
-    """Make a key in FOLDER, and let it in: it is put on the list there, unless it is a directory's."""
+    """Create an access key in FOLDER.
+
+    Adds it to the allowlist in that folder, unless it is a directory's key.
+    """
     file = make_key(folder, role, name)
     public = read_key(file).pair.public
     document = {"file": str(file), "role": role, "key": public}
@@ -65,8 +71,11 @@ def new(given: Given, folder: Path, role: str, name: str) -> None:
 @shared
 @pass_given
 def cluster(given: Given, folder: Path, nodes: tuple[str, ...]) -> None:
-    """Make in FOLDER what a cluster needs: a key for each process and an admin, and pinfold.toml, by which all find the directory
-    (say where that is with --endpoints). What is there stays."""
+    """Create all access keys for a cluster.
+
+    Writes to FOLDER a key for each process, an admin key, and a pinfold.toml with the directory's address (--endpoints). Existing
+    files are kept.
+    """
     make_keys(folder, nodes)
     file, public, values = folder / CONFIG_NAME, read_key(file_of(folder, DIRECTORY)).pair.public, given.config.values
     if not file.exists():
@@ -82,12 +91,12 @@ def cluster(given: Given, folder: Path, nodes: tuple[str, ...]) -> None:
 @shared
 @pass_given
 def add(given: Given, public: str, role: str) -> None:
-    """Let KEY in: the public half of a key that was made elsewhere."""
+    """Add a public key to the allowlist."""
     file = list_of(given.config.settings.keys)
     try:
         raw_of(public)
         if role == DIRECTORY:
-            raise ValueError("a directory is known by its address, and needs no place on the list")
+            raise ValueError("a directory's key is part of its endpoint and does not belong on the allowlist")
     except ValueError as error:
         raise KeyFileError(str(error)) from None
     write_list(file, read_list(file) | {public: role})
@@ -100,12 +109,15 @@ def add(given: Given, public: str, role: str) -> None:
 @shared
 @pass_given
 def remove(given: Given, who: str) -> None:
-    """Withdraw a key, or all keys of a role. Their connections are closed within a second."""
+    """Revoke a key, or all keys of a role.
+
+    Their connections are closed within a second.
+    """
     file = list_of(given.config.settings.keys)
     roles = read_list(file)
     gone = {key: role for key, role in roles.items() if who in (key, role)}
     if not gone:
-        raise RefusalError(Refusal("UnknownKey", f"{who} is not on the list {file}"))
+        raise RefusalError(Refusal("UnknownKey", f"{who} is not on the allowlist {file}"))
     write_list(file, {key: role for key, role in roles.items() if key not in gone})
     _tell(given, gone)
 
@@ -115,7 +127,7 @@ def remove(given: Given, who: str) -> None:
 @shared
 @pass_given
 def list_(given: Given) -> None:
-    """Print who may come."""
+    """Print the allowlist."""
     _tell(given, read_list(list_of(given.config.settings.keys)))
 
 

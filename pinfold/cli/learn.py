@@ -18,20 +18,20 @@ from .shared import Given, pass_given, shared
 @click.command("learn")
 @shared
 @click.argument("number", required=False, type=click.IntRange(0, len(LESSONS) - 1), metavar=f"[0-{len(LESSONS) - 1}]")
-@click.option("--broken", is_flag=True, help="Make the lesson's edit in a copy, and tell what comes of it.")
-@click.option("--check", is_flag=True, help="Each lesson: is its fault found, and is all well without it?")
+@click.option("--broken", is_flag=True, help="Apply the lesson's bug to a temporary copy and show the result.")
+@click.option("--check", is_flag=True, help="Verify that each lesson fails with its bug and passes without it.")
 @pass_given
 def learn(given: Given, number: int | None, broken: bool, check: bool) -> int:
-    """Break pinfold on purpose, one lesson at a time, and see the shortest disaster.
+    """Learn the protocol by introducing bugs.
 
-    Without a number: the list of lessons. With one: what to break and where, and what its small world says of the code as it is
-    now. Exit codes are those of `pinfold check`: 0 fine, 11 to 13 something is wrong. With --check, 1: a lesson does not hold.
+    Without a number, lists the lessons. With a number, shows the edit to make and model-checks the current code. Exit codes are
+    those of `pinfold check`. With --check, exits with 1 if a lesson fails.
     """
     if check:
         return _check(given, LESSONS if number is None else LESSONS[number : number + 1])
     if number is None:
         if broken:
-            raise click.UsageError("--broken goes with the number of a lesson")
+            raise click.UsageError("--broken requires a lesson number")
         given.data([_about(lesson) for lesson in LESSONS], _list)
         return 0
     lesson = LESSONS[number]
@@ -48,7 +48,7 @@ def _about(lesson: Lesson) -> dict[str, Any]:
 
 def _list() -> list[str]:
     lines = [f"  {number}  {lesson.title:44} docs/learn/{lesson.name}.md" for number, lesson in enumerate(LESSONS)]
-    return ["The course. Read a lesson's page, then break what it says:", "", *lines, "", "pinfold learn 0"]
+    return ["Read a lesson's page, then make the edit that it describes:", "", *lines, "", "pinfold learn 0"]
 
 
 def _task(lesson: Lesson, line: int) -> list[str]:
@@ -56,7 +56,7 @@ def _task(lesson: Lesson, line: int) -> list[str]:
     path = (lessons.package() / lesson.file).resolve()
     near = path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path
     changes = [one.rstrip() for one in ndiff(lesson.right.splitlines(), lesson.wrong.splitlines()) if not one.startswith("?")]
-    where = f"{near}, line {line}" if line else f"{near}, which is not as it was shipped"
+    where = f"{near}, line {line}" if line else f"{near}, which has been modified"
     return [f"Lesson {LESSONS.index(lesson)}: {lesson.title}", f"To break: {where}", "", *changes]
 
 
@@ -64,19 +64,19 @@ def _verdict(lesson: Lesson, standing: str, seen: list[Seen], apart: bool) -> li
     """The story of the first world, or that there is none; what the others see goes with it."""
     first = seen[0]
     again = f"pinfold learn {LESSONS.index(lesson)}"
-    fine = [f"World {one.world}: all {one.states:,} states are fine." for one in seen if one.fine]
+    fine = [f"World {one.world}: no violation in {one.states:,} states." for one in seen if one.fine]
     if first.fine and standing == "whole":
         after = LESSONS[(LESSONS.index(lesson) + 1) % len(LESSONS)]
-        return [*fine, f"The code is as it was shipped. If you have mended it: well done, go on with docs/learn/{after.name}.md.",
-                f"If you have not begun: make the edit, just there, and say `{again}` again.",
-                f"`{again} --broken` makes it in a copy, and leaves your files alone."]  # fmt: skip
+        return [*fine, f"The code is unmodified. If you have fixed the bug, continue with docs/learn/{after.name}.md.",
+                f"To start the lesson, make the edit above and run `{again}` again.",
+                f"`{again} --broken` makes the edit in a temporary copy instead."]  # fmt: skip
     if first.fine:
-        return [*fine, "The code is not as it was shipped, and all is well here: a repair, as far as this world can tell."]
+        return [*fine, "The code is modified and passes: your fix is correct within this configuration."]
     story = [f"{number:3}  {step}" for number, step in enumerate(first.story, 1)]
-    last = "Your files are as they were." if apart else f"Now mend it, in your own way if you like, and say `{again}` again."
+    last = "Your files are unchanged." if apart else f"Now fix the bug, in your own way if you like, and run `{again}` again."
     what, *record = first.what.splitlines()
     copies = [line for line in record if line.lstrip().startswith("copy ")]
-    return [f"World {first.world}: the shortest way to what is wrong.", "", *story, "", what, *copies, "", *fine, last]
+    return [f"World {first.world}: shortest counterexample.", "", *story, "", what, *copies, "", *fine, last]
 
 
 def _check(given: Given, chosen: tuple[Lesson, ...]) -> int:
@@ -88,11 +88,11 @@ def _check(given: Given, chosen: tuple[Lesson, ...]) -> int:
         holds = whole.fine and not broken.fine and short and all(one.fine for one in others)
         results.append({"lesson": lesson.name, "holds": holds, "whole": asdict(whole), "broken": asdict(broken)})
         given.say_aside(
-            f"{lesson.name}: {'holds' if holds else 'DOES NOT HOLD'}: whole {whole.outcome}, broken {broken.outcome} "
+            f"{lesson.name}: {'passed' if holds else 'FAILED'}: original {whole.outcome}, broken {broken.outcome} "
             f"{broken.invariant} in {len(broken.story)} steps and {broken.seconds:.1f} s"
         )
     wrong = sum(not result["holds"] for result in results)
-    given.data({"lessons": results, "wrong": wrong}, lambda: [f"{len(results)} lessons, {wrong} of them do not hold"])
+    given.data({"lessons": results, "wrong": wrong}, lambda: [f"{len(results)} lessons, {wrong} failed"])
     return int(bool(wrong))
 
 

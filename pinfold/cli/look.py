@@ -51,12 +51,12 @@ def figures(caller: Caller, report: answers.StatusReport) -> dict[str, Flat]:
 
 
 @click.command()
-@click.option("--node", default="", help="What this node says of itself, instead of the directory.")
-@click.option("--during", default="0", type=DURATION, help="Hit rate and steps of this time from now on, not of all time.")
+@click.option("--node", default="", help="Query this node instead of the directory.")
+@click.option("--during", default="0", type=DURATION, help="Measure hit rate and latency over this interval, not since startup.")
 @shared
 @pass_given
 def status(given: Given, node: str, during: int) -> None:
-    """Print nodes, stores, fill, hit rate, what is slow, and counters."""
+    """Show cluster health, usage, hit rate and latency."""
     with Caller(given) as caller:
         report = _status(caller)
         if not node:
@@ -81,20 +81,20 @@ def _speed_lines(rate: float | None, silent: list[NodeName], found: list[Step]) 
     """The hit rate, each step where it is slowest, and what callers wait for."""
     worst = {each.step: each for each in sorted(found, key=lambda each: each.p99_us)}
     lines = [] if rate is None else [f"hit rate {rate:.1%}"]
-    lines += [f"{node} does not answer, though its lease holds" for node in silent]
+    lines += [f"{node} is not responding, but its lease has not expired" for node in silent]
     lines += [f"{'step':14} {'slowest at':16} {'P50':>9} {'P90':>9} {'P99':>9} {'P99.9':>9}"] if worst else []
     for name, each in sorted(worst.items()):
         times = " ".join(f"{about_time(us):>9}" for us in (each.p50_us, each.p90_us, each.p99_us, each.p999_us))
         lines.append(f"{name:14} {each.process:16} {times}")
     slow = slowest(found)
     if slow is not None:
-        lines.append(f"callers wait for: {slow.step} at {slow.process}; one in a hundred takes {about_time(slow.p99_us)} or more")
+        lines.append(f"bottleneck: {slow.step} at {slow.process}; p99 is {about_time(slow.p99_us)}")
     return lines
 
 
 def _status_lines(report: answers.StatusReport, speed: list[str]) -> list[str]:
     lines = [f"store {report.store_id}: {report.groups} groups, {report.sessions} sessions, {report.holds} holds"]
-    lines += ["kept in memory alone: a restart makes the records anew, and ends sessions"] if report.medium == "memory" else []
+    lines += ["in-memory metadata: a restart rebuilds it and ends all sessions"] if report.medium == "memory" else []
     lines += [f"no new groups: {report.trouble}"] if report.trouble else []
     counters = dict(report.counters)
     lines += [OPEN] if counters.get("process.without_keys") else []
@@ -103,10 +103,10 @@ def _status_lines(report: answers.StatusReport, speed: list[str]) -> list[str]:
         tiers = " ".join(f"{fill.tier.name} {_room(fill.used, fill.capacity)}" for fill in line.tiers)
         fill = f"{_room(line.used, line.capacity)} in {line.copies} copies"
         kept = sum(fill.capacity for fill in line.tiers) - line.capacity
-        tiers += f" ({about_size(kept * SLOT_BYTES)} kept free to move in)" if kept > 0 else ""
+        tiers += f" ({about_size(kept * SLOT_BYTES)} reserved for tier moves)" if kept > 0 else ""
         lines.append(f"{line.node:12} {standing:9} {fill}  {tiers}  {line.address}".rstrip())
         lacking = [(fill.tier.name, about_size(fill.short * SLOT_BYTES)) for fill in line.tiers if fill.short]
-        lines += [f"{'':12} short     the disk of {tier} has no room for {size} of that" for tier, size in lacking]
+        lines += [f"{'':12} short     the {tier} disk is {size} short of its configured capacity" for tier, size in lacking]
         lines += [f"{'':12} stuck     {guard}" for guard in line.stuck]
     for tenant in [name.removeprefix(f"{TENANT}used.") for name in counters if name.startswith(f"{TENANT}used.")]:
         used, quota = (about_size(counters[f"{TENANT}{what}.{tenant}"]) for what in ("used", "room"))
@@ -131,14 +131,17 @@ def _node_lines(found: requests.NodeStatus) -> list[str]:
 
 
 @click.command()
-@click.option("--interval", default="1s", show_default=True, type=DURATION, help="Between two looks.")
-@click.option("--looks", default=0, type=click.IntRange(min=0), help="With --json: end after so many.")
+@click.option("--interval", default="1s", show_default=True, type=DURATION, help="Sampling interval.")
+@click.option("--looks", default=0, type=click.IntRange(min=0), help="With --json: stop after this many samples.")
 @shared
 @pass_given
 def top(given: Given, interval: int, looks: int) -> None:
-    """Show the cluster as it is now: tiers, hit rate, holds, moves, what is slow, refusals. With --json: a line for each look."""
+    """Show a live dashboard in the terminal.
+
+    Displays tier usage, hit rate, holds, migrations, latency and refusals. With --json, prints one line per sample.
+    """
     if not given.as_json and not sys.stdout.isatty():
-        raise click.UsageError("top needs a terminal; with --json it writes a line for each look")
+        raise click.UsageError("top needs a terminal; pass --json to print one line per sample")
     sights = Sights()
     with Caller(given) as caller:
 
@@ -165,13 +168,16 @@ def top(given: Given, interval: int, looks: int) -> None:
 @click.command()
 @click.argument("groups", nargs=-1, type=GROUP, metavar="[GROUP...]")
 @click.option("--node", default="", help="Only groups with a copy at this node or store.")
-@click.option("--interval", default="500ms", show_default=True, type=DURATION, help="Between two looks.")
-@click.option("--for", "length", default="0", type=DURATION, help="How long; until Ctrl-C by default.")
-@click.option("--changes", default=0, type=click.IntRange(min=0), help="End after so many changes.")
+@click.option("--interval", default="500ms", show_default=True, type=DURATION, help="Sampling interval.")
+@click.option("--for", "length", default="0", type=DURATION, help="How long to watch.  [default: until Ctrl-C]")
+@click.option("--changes", default=0, type=click.IntRange(min=0), help="Stop after this many changes.")
 @shared
 @pass_given
 def watch(given: Given, groups: tuple[GroupId, ...], node: str, interval: int, length: int, changes: int) -> None:
-    """Print groups and nodes as they are, then each change. What comes and goes between two looks is not seen."""
+    """Print changes to groups and nodes.
+
+    Prints the current state first, then polls. Changes that revert between two samples are not shown.
+    """
     seen: dict[Any, Any] = {}
     told = 0
     until = clock_ms() + (length or 2**40)
@@ -231,7 +237,10 @@ def _change_lines(key: Any, value: Any) -> Callable[[], list[str]]:
 
 @click.group()
 def explain() -> None:
-    """Say whether a command would be refused now: the checks of its row, what each says, and who stands in the way."""
+    """Explain whether a command would be refused.
+
+    A dry run that shows each precondition, its result, and any holds that block the command.
+    """
 
 
 def _explain(given: Given, session: str, body: commands.Body) -> None:
@@ -248,7 +257,7 @@ def session_of(caller: Caller) -> Any:
     return caller.machine.state.session.id
 
 
-SESSION = click.option("--session", default="", metavar="NAME", help="As a command of this session.")
+SESSION = click.option("--session", default="", metavar="NAME", help="Evaluate the command in this named session.")
 
 
 def _explains(name: str, make: Callable[..., commands.Body], *arguments: Any) -> None:
@@ -260,7 +269,7 @@ def _explains(name: str, make: Callable[..., commands.Body], *arguments: Any) ->
     explained = SESSION(explained)
     for argument in reversed(arguments):
         explained = argument(explained)
-    explained.__doc__ = f"Would `pinfold {name}` be refused?"
+    explained.__doc__ = f"Dry-run `pinfold {name}`."
     explain.command(name)(explained)
 
 
@@ -293,10 +302,10 @@ def _unref(hold: HoldId) -> commands.Body:
     return commands.Unref(hold)
 
 
-_explains("move", _move, _GROUP, _TARGET, click.option("--allow-pinned", is_flag=True, help="As of move."), _EPOCH)
+_explains("move", _move, _GROUP, _TARGET, click.option("--allow-pinned", is_flag=True, help="As for `pinfold move`."), _EPOCH)
 _explains("replicate", _replicate, _GROUP, _TARGET)
-_explains("evict", _evict, _GROUP, _EPOCH, click.option("--defer", is_flag=True, help="As of evict."))
-_explains("pin", _pin, _GROUP, click.option("--copy", "copy_id", default=None, type=COPY, help="As of pin."))
+_explains("evict", _evict, _GROUP, _EPOCH, click.option("--defer", is_flag=True, help="As for `pinfold evict`."))
+_explains("pin", _pin, _GROUP, click.option("--copy", "copy_id", default=None, type=COPY, help="As for `pinfold pin`."))
 _explains("ref", commands.Ref, _GROUP)
 _explains("unpin", _unpin, click.argument("hold", type=HOLD))
 _explains("unref", _unref, click.argument("hold", type=HOLD))

@@ -15,7 +15,7 @@ from .calls import Caller, refused
 from .data import described
 from .shared import COPY, DURATION, GROUP, Given, pass_given, shared
 
-WAIT = click.option("--wait/--no-wait", default=True, show_default=True, help="Wait for the end, as long as --timeout.")
+WAIT = click.option("--wait/--no-wait", default=True, show_default=True, help="Wait for completion, up to --timeout.")
 EPOCH = click.option("--expected-epoch", default=0, help="Refuse if the group has changed since this epoch.")
 LOOK_MS = 100
 """How often a replica is looked for: its end is no event that one could wait for."""
@@ -24,9 +24,9 @@ LOOK_MS = 100
 @click.command()
 @click.argument("group", type=GROUP)
 @click.argument("target", required=False, metavar="[NODE|STORE]")
-@click.option("--cancel", "cancelled", default=None, type=COPY, metavar="MOVE", help="End this move instead; the source stays.")
-@click.option("--allow-pinned", is_flag=True, help="Also if it is pinned; the pinned source then goes late.")
-@click.option("--deadline", default="0", type=DURATION, help="After which it is given up.  [default: directory.move]")
+@click.option("--cancel", "cancelled", default=None, type=COPY, metavar="MOVE", help="Cancel this migration and keep the source.")
+@click.option("--allow-pinned", is_flag=True, help="Migrate even if pinned. The source is freed once unpinned.")
+@click.option("--deadline", default="0", type=DURATION, help="Abort after this long.  [default: directory.move]")
 @EPOCH
 @WAIT
 @shared
@@ -35,9 +35,12 @@ def move(
     given: Given, group: GroupId, target: str | None, cancelled: CopyId | None, allow_pinned: bool, deadline: int,
     expected_epoch: int, wait: bool,
 ) -> None:  # fmt: skip
-    """Make a node, or a store, the owner of a group. Prints the move's id."""
+    """Migrate a group to a node or shared store.
+
+    Prints the migration ID.
+    """
     if (target is None) == (cancelled is None):
-        raise click.UsageError("name a node or store to move to, or the move to --cancel")
+        raise click.UsageError("pass a target node or store, or --cancel with a migration ID")
     with Caller(given) as caller:
         if cancelled is not None:
             ended: answers.MoveCancelled = caller.do(commands.CancelMove(group, cancelled))
@@ -51,7 +54,7 @@ def move(
     document = {"move": accepted.move, "group": group, "target": target, "outcome": outcome}
     given.data(document, lambda: [str(accepted.move)])
     if outcome not in ("done", "moving"):
-        raise refused("Cancelled", f"the move to {target} was given up: {outcome}; the logs of the nodes say why")
+        raise refused("Cancelled", f"the move to {target} was aborted: {outcome}; see the node logs")
 
 
 def _settled(caller: Caller, accepted: answers.MoveAccepted) -> str:
@@ -71,9 +74,9 @@ def _settled(caller: Caller, accepted: answers.MoveAccepted) -> str:
 
 @click.command()
 @click.argument("group", required=False, type=GROUP)
-@click.option("--tenant", default="", help="Instead of one group, all that this tenant has, however long that takes.")
-@click.option("--model", default="", help="With --tenant: only those of this model.")
-@click.option("--defer", is_flag=True, help="Don't be refused for a write or for holds: refuse new ones, and wait for their end.")
+@click.option("--tenant", default="", help="Purge all groups of this tenant, however long that takes.")
+@click.option("--model", default="", help="With --tenant: purge only this model.")
+@click.option("--defer", is_flag=True, help="If the group is held or being written, refuse new holds and evict it afterwards.")
 @EPOCH
 @WAIT
 @shared
@@ -81,9 +84,9 @@ def _settled(caller: Caller, accepted: answers.MoveAccepted) -> str:
 def evict(
     given: Given, group: GroupId | None, tenant: str, model: str, defer: bool, expected_epoch: int, wait: bool
 ) -> None:  # fmt: skip
-    """Give a group up everywhere, or all groups of a tenant."""
+    """Evict a group, or purge a tenant."""
     if (group is None) is not bool(tenant) or (model and not tenant):
-        raise click.UsageError("name a group, or a --tenant and perhaps a --model of it")
+        raise click.UsageError("pass either a group, or --tenant with an optional --model")
     if group is None:
         _purge(given, tenant, model, wait)
         return
@@ -111,15 +114,18 @@ def _purge(given: Given, tenant: str, model: str, wait: bool) -> None:
 @click.command()
 @click.argument("group", type=GROUP)
 @click.argument("target", required=False, metavar="[NODE|STORE]")
-@click.option("--drop", "dropped", default=None, type=COPY, metavar="COPY", help="Give this replica up instead.")
-@click.option("--deadline", default="0", type=DURATION, help="After which it is given up.  [default: directory.move]")
+@click.option("--drop", "dropped", default=None, type=COPY, metavar="COPY", help="Delete this replica instead.")
+@click.option("--deadline", default="0", type=DURATION, help="Abort after this long.  [default: directory.move]")
 @WAIT
 @shared
 @pass_given
 def replicate(given: Given, group: GroupId, target: str | None, dropped: CopyId | None, deadline: int, wait: bool) -> None:
-    """Make a read replica of a group. Prints its copy id."""
+    """Create a read replica of a group.
+
+    Prints the replica's copy ID.
+    """
     if (target is None) == (dropped is None):
-        raise click.UsageError("name a node or store to copy to, or the replica to --drop")
+        raise click.UsageError("pass a target node or store, or --drop with a copy ID")
     with Caller(given) as caller:
         if dropped is not None:
             caller.do(commands.DropReplica(group, dropped))
@@ -129,7 +135,7 @@ def replicate(given: Given, group: GroupId, target: str | None, dropped: CopyId 
         outcome = _made(caller, group, accepted.copy) if wait else "copying"
     given.data({"copy": accepted.copy, "group": group, "target": target, "outcome": outcome}, lambda: [str(accepted.copy)])
     if outcome == "failed":
-        raise refused("TierFailed", f"the copy at {target} was given up")
+        raise refused("TierFailed", f"replication to {target} was aborted")
 
 
 def _made(caller: Caller, group: GroupId, copy_id: CopyId) -> str:
@@ -151,17 +157,20 @@ def _made(caller: Caller, group: GroupId, copy_id: CopyId) -> str:
 
 @click.command()
 @click.argument("node", required=False, default="")
-@click.option("--off", is_flag=True, help="Take it into use again.")
+@click.option("--off", is_flag=True, help="Return the node to service.")
 @click.option(
-    "--wait/--no-wait", default=False, help="Wait until it is empty, with --off until it has registered. Fails after --timeout."
+    "--wait/--no-wait", default=False, help="Wait until the node is empty (with --off: registered). Fails after --timeout."
 )
 @shared
 @pass_given
 def drain(given: Given, node: str, off: bool, wait: bool) -> None:
-    """Empty a node (by default the one that node.name names): what it has moves elsewhere, nothing new comes."""
+    """Move all groups off a node.
+
+    No new groups are placed on a draining node. The default node is node.name.
+    """
     name = NodeName(node or given.config.settings.node.name)
     if not name:
-        raise click.UsageError("which node? Name it, or say node.name")
+        raise click.UsageError("no node given: pass its name, or set node.name")
     outcome = "used again" if off else "draining"
     with Caller(given) as caller:
         accepted = _drain(caller, commands.Drain(name, not off), clock_ms() + caller.config.timeout_ms if off and wait else 0)
@@ -172,12 +181,12 @@ def drain(given: Given, node: str, off: bool, wait: bool) -> None:
             if outcome == "timeout":
                 report: answers.StatusReport = caller.ask(commands.Status(caller.config.client, ""))
                 copies = sum(line.copies for line in report.nodes if line.node == name)
-                left = f"{name} is not empty yet, and goes on: {copies} copies are left"
+                left = f"{name} is still draining: {copies} copies are left"
                 if given.config.origins["client.timeout"] == "--timeout":
                     raise refused("NodeNotReady", left)
                 given.say_aside(left)
     document = {"node": name, "outcome": outcome, "copies": accepted.copies}
-    given.data(document, lambda: [f"{name} {outcome}, {accepted.copies} copies when it was asked"])
+    given.data(document, lambda: [f"{name} {outcome}, {accepted.copies} copies at the start"])
 
 
 def _drain(caller: Caller, body: commands.Drain, until: int) -> answers.DrainAccepted:

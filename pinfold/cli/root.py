@@ -31,6 +31,13 @@ MODULES: Final = {
 }
 """Each module has COMMANDS, its click commands in this order. A module is imported when one of its commands is wanted."""
 
+HEADINGS: Final = {
+    "serve": "Server", "data": "Data", "holds": "Pinning", "moves": "Placement", "look": "Monitoring",
+    "doctor": "Administration", "backups": "Administration", "keys": "Administration", "job": "Workload",
+    "checks": "Verification", "learn": "Verification",
+}  # fmt: skip
+"""The section of `pinfold --help` that lists each module's commands."""
+
 HOMES: Final = {command: module for module, commands in MODULES.items() for command in commands}
 
 
@@ -40,14 +47,27 @@ class Lazy(click.Group):
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(HOMES)
 
-    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command:
         home = HOMES.get(cmd_name)
         if home is None:
             near = get_close_matches(cmd_name, HOMES, 1)
             hint = f"; did you mean {near[0]!r}?" if near else " (see 'pinfold --help')"
-            raise click.UsageError(f"there is no command {cmd_name!r}{hint}", ctx)
+            raise click.UsageError(f"unknown command {cmd_name!r}{hint}", ctx)
         commands: dict[str, click.Command] = {each.name or "": each for each in import_module(f".{home}", __package__).COMMANDS}
         return commands[cmd_name]
+
+    def sections(self, ctx: click.Context) -> dict[str, list[click.Command]]:
+        """All commands, grouped by task."""
+        found: dict[str, list[click.Command]] = {}
+        for name, module in HOMES.items():
+            found.setdefault(HEADINGS[module], []).append(self.get_command(ctx, name))
+        return found
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        width = max(map(len, HOMES))
+        for heading, commands in self.sections(ctx).items():
+            with formatter.section(f"{heading} Commands"):
+                formatter.write_dl([(f"{each.name:{width}}", each.get_short_help_str(sys.maxsize)) for each in commands])
 
     def invoke(self, ctx: click.Context) -> Any:
         """Click itself would take a reader that has gone for a failure."""
@@ -63,7 +83,7 @@ class Lazy(click.Group):
 @shared
 @click.pass_context
 def root(context: click.Context) -> None:
-    """pinfold keeps block groups of an LLM's KV cache: who owns each, where it is, who uses it, how it moves."""
+    """pinfold is a distributed KV cache for LLM serving."""
     context.ensure_object(Given)
 
 

@@ -90,8 +90,8 @@ class Top(App[None]):
         if sight.hit_rate is not None:
             self._rates.append(sight.hit_rate)
             self.query_one(Sparkline).data = [*self._rates]
-        rate = "nobody reads" if sight.hit_rate is None else f"{sight.hit_rate:.1%} hits"
-        slow = sight.slowest and f", callers wait for {sight.slowest.step} at {sight.slowest.process}"
+        rate = "no reads" if sight.hit_rate is None else f"{sight.hit_rate:.1%} hits"
+        slow = sight.slowest and f", bottleneck: {sight.slowest.step} at {sight.slowest.process}"
         moved = f"{sight.moves:.1f} moves/s ({about_size(sight.moved_bytes)}/s)"
         text = f"{rate}, {sight.reads:.0f} reads/s, {moved}, {sight.evictions:.1f} evictions/s, {sight.holds} holds{slow or ''}"
         self.query_one("#now", Label).update(text)

@@ -27,14 +27,14 @@ LASTING_S: Final = 60.0
 """A member that has run this long is no longer counted as one that keeps ending."""
 
 STORE = sets(
-    "stores", "--store", metavar="NAME=PATH[,CAPACITY]", multiple=True, help="A directory that all nodes share, as remote store."
+    "stores", "--store", metavar="NAME=PATH[,CAPACITY]", multiple=True, help="A shared store: a folder that all nodes can access."
 )
 METADATA = sets("directory.store", "--metadata", metavar="lmdb|memory")
 
 
 def _process_options(command: F) -> F:
-    ready = click.option("--ready-file", default="", metavar="FILE", help="Write the JSON line there, too.")
-    parent = click.option("--parent-fd", default=-1, hidden=True, help="End when this pipe is closed.")
+    ready = click.option("--ready-file", default="", metavar="FILE", help="Also write the readiness line to this file.")
+    parent = click.option("--parent-fd", default=-1, hidden=True, help="Exit when this pipe is closed.")
     return STORE(ready(parent(command)))
 
 
@@ -50,7 +50,10 @@ def _process_options(command: F) -> F:
 @shared
 @pass_given
 def directory(given: Given, ready_file: str, parent_fd: int) -> int:
-    """Serve one shard's directory until SIGTERM or Ctrl-C. Prints one JSON line when it is ready."""
+    """Run a directory (metadata server).
+
+    Serves one shard until SIGTERM or Ctrl-C. Prints one JSON line when it is ready.
+    """
     from ..processes.directory import main
 
     log = given.log("directory")
@@ -69,30 +72,36 @@ def directory(given: Given, ready_file: str, parent_fd: int) -> int:
 @shared
 @pass_given
 def node(given: Given, ready_file: str, parent_fd: int) -> int:
-    """Serve one node until SIGTERM or Ctrl-C. Prints one JSON line when its directory has registered it."""
+    """Run a storage node.
+
+    Serves until SIGTERM or Ctrl-C. Prints one JSON line once it has registered with the directory.
+    """
     from ..processes.node import main
 
     if not given.config.settings.node.name:
-        raise ConfigError("a node needs a name that no other node of the cluster has: say --name NAME (or node.name)")
+        raise ConfigError("a node needs a name that is unique in the cluster: pass --name NAME, or set node.name")
     log = given.log("node")
     return guarded(log, lambda: main(given.config.settings, log, ready_file=ready_file, parent_fd=parent_fd))
 
 
 @click.command()
 @NODES
-@click.option("--data", type=click.Path(path_type=Path), help="Where everything is kept; a temporary folder by default.")
+@click.option("--data", type=click.Path(path_type=Path), help="Data folder.  [default: a temporary folder]")
 @sets("directory.bind", "--bind", help="The directory's endpoint; a free port by default.")
-@sets("directory.metrics", "--metrics", metavar="HOST:PORT", help="Where /metrics, /livez and /readyz of all are served.")
+@sets("directory.metrics", "--metrics", metavar="HOST:PORT", help="Address for the cluster's /metrics, /livez and /readyz.")
 @METADATA
 @sets("node.dram", "--dram", metavar="SIZE")
 @sets("node.ssd", "--ssd", metavar="SIZE")
 @STORE
-@click.option("--keys", is_flag=True, help="Give each process a key, and let nobody in without one.")
+@click.option("--keys", is_flag=True, help="Enable authentication and create an access key for each process.")
 @click.option("--parent-fd", default=-1, hidden=True)
 @shared
 @pass_given
 def up(given: Given, nodes: tuple[str, ...], data: Path | None, keys: bool, parent_fd: int) -> int:
-    """Run a whole local cluster until Ctrl-C: a directory, nodes, a shared store. A process that dies is started again."""
+    """Run a local cluster.
+
+    Starts a directory, nodes and a shared store, and runs until Ctrl-C. Processes that exit are restarted.
+    """
     from ..processes.cluster import ClusterOptions, LocalCluster
 
     config = given.config
@@ -170,9 +179,9 @@ class Keeper:
                 life.again_s = now_s + pause_s
                 said = {"node": member.name, "exit_code": member.exit_code, "log": member.last_words()}
                 if life.ends > AGAIN_MAX:
-                    self.tell("a process of the cluster keeps ending", **said)
+                    self.tell("a cluster process keeps exiting", **said)
                     return False
-                self.tell("a process of the cluster has ended, and is started again", **said, pause_s=pause_s)
+                self.tell("a cluster process exited; restarting it", **said, pause_s=pause_s)
             elif now_s >= life.again_s:
                 self.cluster.start_again(member.name)
                 life.began_s, life.again_s = now_s, None

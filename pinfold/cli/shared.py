@@ -145,20 +145,20 @@ def _note_set(context: click.Context, _parameter: click.Parameter, values: tuple
 def shared(command: F) -> F:
     """The options that every command has."""
     for option in (
-        click.option("--json", is_flag=True, callback=_note_json, expose_value=False, help="One JSON document on stdout."),
+        click.option("--json", is_flag=True, callback=_note_json, expose_value=False, help="Print the result as JSON."),
         click.option(
             "--set", metavar="KEY=VALUE", multiple=True, callback=_note_set, expose_value=False,
-            help="Set any key (`pinfold config show` has them).",
+            help="Override any setting.",
         ),
-        sets("logging.form", "--log-form", metavar="human|json", help="How logs on stderr look."),
+        sets("logging.form", "--log-form", metavar="human|json", help="Log format on stderr."),
         sets("logging.level", "--log-level", metavar="LEVEL", help="debug, info, warning or error."),
         sets("keys.file", "--key", metavar="FILE"),
-        sets("client.timeout", "--timeout", metavar="DURATION", help="How long a call may take, as 1s or 200ms."),
+        sets("client.timeout", "--timeout", metavar="DURATION", help="Timeout per call, such as 1s or 200ms."),
         click.option(
-            "--endpoints", metavar="ENDPOINT[,...]", callback=_note_endpoints, expose_value=False, help="Where the directory is."
+            "--endpoints", metavar="ENDPOINT[,...]", callback=_note_endpoints, expose_value=False, help="Directory addresses."
         ),
         click.option(
-            "--config", metavar="FILE", callback=_note_file, expose_value=False, help="Settings in TOML (or PINFOLD_CONFIG)."
+            "--config", metavar="FILE", callback=_note_file, expose_value=False, help="TOML file (or PINFOLD_CONFIG)."
         ),
     ):  # fmt: skip
         command = option(command)
@@ -188,7 +188,7 @@ class _Parsed(_ParamType):
         try:
             return self._parse(value)
         except ValueError:
-            self.fail(f"{value!r} is no {self.name}; one looks like {self._example}", param, ctx)
+            self.fail(f"{value!r} is not a valid {self.name}; example: {self._example}", param, ctx)
 
 
 def _group(text: str) -> GroupId:
@@ -230,16 +230,16 @@ def _names(_context: click.Context, parameter: click.Parameter, text: str) -> tu
     if text.isdigit():
         count = int(text)
         if not 1 <= count <= 64:
-            raise click.BadParameter("1 to 64 nodes fit on one machine", param=parameter)
+            raise click.BadParameter("the number of nodes must be between 1 and 64", param=parameter)
         return tuple(f"n{number}" for number in range(1, count + 1))
     names = tuple(text.split(","))
     if not all(NAME.fullmatch(name) for name in names) or len(set(names)) != len(names):
-        raise click.BadParameter("takes a number, or names apart by commas, each once", param=parameter)
+        raise click.BadParameter("expected a number, or unique names separated by commas", param=parameter)
     return names
 
 
 NODES = click.option(
-    "--nodes", default="3", callback=_names, metavar="N|NAME,...", show_default=True, help="How many nodes, or their names."
+    "--nodes", default="3", callback=_names, metavar="N|NAME,...", show_default=True, help="Number of nodes, or their names."
 )
 
 
@@ -261,16 +261,16 @@ def reason_of(error: PinfoldError) -> str:
     return refusal.reason if isinstance(refusal, Refusal) else type(error).__name__
 
 
-DOCTOR: Final = "; `pinfold doctor` looks why"
+DOCTOR: Final = "; run `pinfold doctor` to diagnose"
 
 
 def sentence_of(given: Given, error: PinfoldError) -> str:
     """The sentence for people. For a deadline it says who was asked, and whether it may have happened."""
     if reason_of(error) == "DeadlineReached":
-        happened = "it surely did not happen" if getattr(error, "definite", False) else "whether it happened is not known"
+        happened = "the operation had no effect" if getattr(error, "definite", False) else "the outcome is unknown"
         asked = ", ".join(given.config.settings.client.endpoints)
-        key = "; is what follows # the key of that directory?" if "#" in asked else ""
-        return f"DeadlineReached; no answer in time from {asked} (--endpoints), {happened}{key}{DOCTOR}"
+        key = "; check that #KEY is that directory's key" if "#" in asked else ""
+        return f"DeadlineReached; timed out waiting for {asked} (--endpoints), {happened}{key}{DOCTOR}"
     return f"{error}{DOCTOR}" if reason_of(error) == "BreakerOpen" else str(error)
 
 

@@ -36,19 +36,19 @@ WAITS: Final = {"route": "answer", "queue": "queue", "storage": "storage", "netw
 """By the words of `pinfold status`."""
 
 FIRST: Final[dict[str, tuple[str, Targets]]] = {
-    "Alarms that ring": ("short", {
+    "Firing alerts": ("short", {
         "{{alertname}}": 'count by (alertname) (ALERTS{alertname=~"Pinfold.*", alertstate="firing"})'
     }),
     "Nodes": ("short", {"{{standing}}": "pinfold_nodes"}),
     "Hit rate": ("percentunit", {"hits": f"{HITS} / ({HITS} + {MISSES})"}),
-    "What callers wait for: the slowest hundredth": (
+    "p99 latency by stage": (
         "s", {word: _share(f"pinfold_{name}_seconds", 0.99) for word, name in WAITS.items()}
     ),
-    "Groups that go": ("ops", {"evicted": _sum("pinfold_evictions_total"), "lost": _sum("pinfold_groups_lost_total")}),
-    "How full it is": ("percentunit", {"{{process}} {{tier}}": "pinfold_tier_used_bytes / pinfold_tier_size_bytes"}),
+    "Evicted and lost groups": ("ops", {"evicted": _sum("pinfold_evictions_total"), "lost": _sum("pinfold_groups_lost_total")}),
+    "Tier utilization": ("percentunit", {"{{process}} {{tier}}": "pinfold_tier_used_bytes / pinfold_tier_size_bytes"}),
 }  # fmt: skip
 
-EVENTS: Final = SUBJECTS["Is it well?"]
+EVENTS: Final = SUBJECTS["Health"]
 """They are rare, so one wants to know how many there were."""
 
 
@@ -92,7 +92,7 @@ def _panel(number: int, title: str, about: str, unit: str, targets: Targets, top
 
 def dashboard() -> str:
     """The file's text."""
-    subjects = {"At first": [(title, "", *shown) for title, shown in FIRST.items()]}
+    subjects = {"Overview": [(title, "", *shown) for title, shown in FIRST.items()]}
     subjects |= {title: [(each.name, each.help, *_of(each)) for each in metrics] for title, metrics in SUBJECTS.items()}
     panels: list[dict[str, Any]] = []
     top = 0

@@ -34,7 +34,7 @@ Look = Callable[[], Mapping[str, Flat | None]]
 
 
 class CannotListen(WorldError):
-    """Raised when the page's address can't be had."""
+    """The metrics server cannot listen on its address."""
 
 
 class Page(Collector):
@@ -61,7 +61,7 @@ class Page(Collector):
 
     def collect(self) -> Iterable[Family]:
         seen = self._look()
-        up = GaugeMetricFamily("pinfold_up", "Whether the process has answered.", labels=["process"])
+        up = GaugeMetricFamily("pinfold_up", "1 if the process responded to the scrape.", labels=["process"])
         for process, flat in seen.items():
             up.add_metric([process], flat is not None)
         yield up
@@ -78,7 +78,7 @@ class Page(Collector):
         if path not in ("/livez", "/readyz"):
             return 404, "text/plain", b"there are /metrics, /livez and /readyz\n"
         seen = self._look()
-        bad = [f"{process} does not answer" for process, flat in seen.items() if flat is None]
+        bad = [f"{process} is not responding" for process, flat in seen.items() if flat is None]
         if path == "/readyz":
             bad += [f"{process} is not ready" for process, flat in seen.items() if flat is not None and not flat["process.ready"]]
         return 503 if bad else 200, "text/plain", ("\n".join(bad or ["ok"]) + "\n").encode()

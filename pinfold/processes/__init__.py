@@ -1,3 +1,5 @@
-"""The processes of a cluster. `directory` and `node` run the machines with their stores, tiers and wires. `serving` is what both
-share: the clock, signals, the word "ready", how a process ends. `cluster` starts a whole cluster; `probe` asks one question.
+"""The server processes of a cluster.
+
+`directory` and `node` run the state machines with real storage and transports. `serving` has their shared clock, signal handling,
+readiness reporting and shutdown. `cluster` starts a local cluster, and `probe` sends a single query.
 """

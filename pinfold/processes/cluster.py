@@ -47,7 +47,7 @@ FIGURES_MS: Final = 1_000
 
 
 class ClusterError(WorldError):
-    """Raised when a child did not start, did not end, or is not what it should be; with the end of its log."""
+    """A process of a local cluster failed to start or stop, or is in the wrong state. The message includes its log tail."""
 
 
 @define(frozen=True)
@@ -123,7 +123,7 @@ class LocalCluster:
     def __init__(self, options: ClusterOptions | None = None, config: Config | None = None) -> None:
         self.options = options or ClusterOptions()
         if DIRECTORY in self.options.nodes or len(set(self.options.nodes)) != len(self.options.nodes) or not self.options.nodes:
-            raise ConfigError(f"a cluster needs nodes with names of their own, none of them {DIRECTORY!r}")
+            raise ConfigError(f"a cluster needs nodes with unique names other than {DIRECTORY!r}")
         self.config = config if config is not None else load(self.options.values)
         self._members: dict[str, Member] = {}
         self._watch: tuple[int, int] | None = None
@@ -277,7 +277,7 @@ class LocalCluster:
                 return
             self._raise_for_ended(name for name in missing)
             time.sleep(STEP_S)
-        raise ClusterError(f"the directory does not have these nodes ready: {', '.join(sorted(missing))}")
+        raise ClusterError(f"these nodes are not ready: {', '.join(sorted(missing))}")
 
     # ---- inside ----------------------------------------------------------------------------------------------
 
@@ -379,12 +379,12 @@ class LocalCluster:
         for name in names:
             member = self._members[name]
             if not member.alive:
-                raise ClusterError(f"{name} ended with exit code {member.exit_code}: {member.last_words()}")
+                raise ClusterError(f"{name} exited with code {member.exit_code}: {member.last_words()}")
 
     def _running(self, name: str) -> Member:
         member = self._members[name]
         if not member.alive:
-            raise ClusterError(f"{name} does not run")
+            raise ClusterError(f"{name} is not running")
         return member
 
     def _signal(self, member: Member, number: int) -> None:
@@ -401,7 +401,7 @@ class LocalCluster:
                 return
             except subprocess.TimeoutExpired:
                 if last:
-                    raise ClusterError(f"{member.name} (process {member.process.pid}) does not end") from None
+                    raise ClusterError(f"{member.name} (process {member.process.pid}) did not exit") from None
                 self._signal(member, signal.SIGKILL)
 
 

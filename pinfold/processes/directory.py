@@ -89,7 +89,11 @@ class DirectoryProcess:
         return store if own.store == "lmdb" else CeilingStore(store, tell=self._tell)
 
     def _tell(self, reason: str) -> None:
-        self.log.sparse("ceiling", "cannot write how far numbers may go", reason=reason)
+        self.log.sparse(
+            "ceiling",
+            "failed to persist the next revision range; changes will be refused when the current one runs out",
+            reason=reason,
+        )
 
     def _open_list(self) -> None:
         """Our key, and who may come. Raises KeyFileError."""

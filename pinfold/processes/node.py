@@ -90,7 +90,7 @@ class NodeProcess:
 
     def _end_without_device(self, why: str) -> None:
         """Only another process can use it again. What is in memory alone is written down first, as at every end."""
-        self.log.error("the device is lost: this node ends, so that it can be started anew", device=Tier.HBM.name, reason=why)
+        self.log.error("device lost: exiting so that the node can be restarted", device=Tier.HBM.name, reason=why)
         self._device_is_lost = True
         self._host.reason = self._host.reason or why
 
@@ -103,7 +103,7 @@ class NodeProcess:
                 self.log.warning(OPEN, peer=own.bind)
             return ServerWire(own.bind, advertise=own.advertise, memory=memory)
         if not all(map(key_of, own.directories)):
-            raise KeyFileError("this node has a key, so it needs its directory's, too: node.directories is tcp://HOST:PORT#KEY")
+            raise KeyFileError("this node has an access key, so node.directories needs the directory's: tcp://HOST:PORT#KEY")
         guests = Guests(directories=own.directories)
         self._roles = roles = Roles(guests)
         return ServerWire(
@@ -162,7 +162,7 @@ class NodeProcess:
     def _end_work(self, bytework: ThreadedByteWork) -> None:
         self._at_work = not bytework.close()
         if self._at_work:
-            self.log.warning("byte work did not end", pending=bytework.pending)
+            self.log.warning("storage I/O did not finish", pending=bytework.pending)
 
     def _close(self, tier: ByteTier) -> None:
         """A worker that is still at work needs its files: the process ends with them open."""

@@ -22,7 +22,7 @@ T = TypeVar("T", answers.Told, requests.NodeStatus)
 
 
 class NoAnswer(WorldError):
-    """Raised when nobody at the endpoint has answered in time. Nothing was asked for that could have an effect."""
+    """The endpoint did not respond in time. The request had no effect."""
 
     exit_code = 4
 
@@ -38,7 +38,7 @@ def _asked(endpoint: str, question: Callable[[Peer, str], Any], kind: type[T], t
     """Asks again every `REPEAT_MS`."""
     client = Peer(identity_of(f"probe-{os.urandom(8).hex()}", key))
     until, again_ms = clock_ms() + timeout_ms, 0
-    why = "nobody has answered"
+    why = "timed out"
     with ClientWire(client, key=key) as wire:
         while clock_ms() < until:
             if clock_ms() >= again_ms:
@@ -49,14 +49,14 @@ def _asked(endpoint: str, question: Callable[[Peer, str], Any], kind: type[T], t
                     return message
             for problem in wire.take_problems():
                 why = f"{problem.kind}: {problem.detail}"
-    raise NoAnswer(f"no answer from {endpoint} within {timeout_ms} ms ({why})")
+    raise NoAnswer(f"no response from {endpoint} within {timeout_ms} ms ({why})")
 
 
 def status(endpoint: str, timeout_ms: int, key: KeyPair | None = None) -> answers.StatusReport:
     """What the directory at `endpoint` says of itself and its nodes. Raises NoAnswer."""
     told: Any = ask(endpoint, commands.Status, timeout_ms, key)
     if not isinstance(told.answer, answers.StatusReport):
-        raise NoAnswer(f"{endpoint} does not tell its status: {told.answer}")
+        raise NoAnswer(f"{endpoint} refused the status query: {told.answer}")
     return told.answer
 
 
@@ -72,7 +72,7 @@ PORT_TRIES: Final = 64
 
 
 class NoPort(WorldError):
-    """Raised when no free port was found in a bounded number of tries."""
+    """No free port was found."""
 
 
 def free_port() -> int:

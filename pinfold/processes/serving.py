@@ -108,7 +108,7 @@ class ProcessHost:
                 except Exception as error:  # noqa: BLE001  it is for whoever has asked: the loop goes on
                     answer.set_exception(error)
         if self._parent_fd in ready and not self.reason:
-            self.reason = "the process that started this one is gone"
+            self.reason = "the parent process exited"
 
     def ask(self, question: Callable[[], T], timeout_s: float) -> T | None:
         """From another thread: what `question` says in the loop's own thread; None if the loop does not get to it in time."""
@@ -141,7 +141,7 @@ def metrics_page(address: str, process: str, host: ProcessHost, flat: Callable[[
     return Page(address, lambda: {process: host.ask(flat, ANSWER_S)})
 
 
-OPEN: Final = "there are no keys: whoever reaches this address can read, free and forge everything"
+OPEN: Final = "authentication is off: anyone who can reach this address can read, delete and forge data"
 """What a process says that listens beyond its machine."""
 
 
@@ -192,7 +192,7 @@ def guarded(log: Log, serve: Callable[[], int]) -> int:
     try:
         return serve()
     except WorldError as error:
-        log.error("cannot go on", reason=str(error))
+        log.error("fatal error", reason=str(error))
         return int(getattr(error, "exit_code", 1))
     except KeyboardInterrupt:
         return 0

@@ -1,16 +1,16 @@
-"""What can be configured: one schema for the processes, the client, logs and stores.
+"""The configuration schema of servers, clients, logging and shared stores.
 
     Settings
-    |-- blocks       what the command line stores
-    |-- directory    DirectorySettings + every limit of `core.directory.state.DirectoryConfig`
-    |-- node         NodeSettings + every limit of `core.node.state.NodeConfig`
-    |-- client       ClientSettings + every limit of `core.client.state.ClientConfig`
+    |-- blocks       BlockSettings
+    |-- directory    DirectorySettings + the fields of `core.directory.state.DirectoryConfig`
+    |-- node         NodeSettings + the fields of `core.node.state.NodeConfig`
+    |-- client       ClientSettings + the fields of `core.client.state.ClientConfig`
     |-- logging      LoggingSettings
     |-- keys         KeySettings
     `-- stores       any number of StoreSettings, by name
 
-The limits of the machines are not listed again here: `keys_of` reads their classes, so that no limit can be forgotten. In code
-the unit is in the name (`node_lease_ms`), in files it is in the value (`directory.node_lease = "3s"`).
+`keys_of` derives settings from the state machines' configuration classes, whose field docstrings are the descriptions. In code
+the unit is in the name (`node_lease_ms`); in files it is in the value (`directory.node_lease = "3s"`).
 """
 
 from __future__ import annotations
@@ -31,26 +31,27 @@ from ..core.ids import SLOT_BYTES, NodeName, Peer, Tier
 from ..core.node.state import NodeConfig, TierRoom
 from ..loops import directory as directory_loop
 from ..loops import node as node_loop
+from .docstrings import field_docs
 from .units import parse_size_bytes
 
 MANY: Final = 2**40
 DAY_MS: Final = 86_400_000
 DIRECTORY: Final = directory_loop.Limits()
 NODE: Final = node_loop.Limits()
-METRICS_HELP: Final = "where /metrics, /livez and /readyz are served, as HOST:PORT; by default nowhere"
+METRICS_HELP: Final = "HOST:PORT for /metrics, /livez and /readyz; disabled by default"
 
 
 class Kind(Enum):
     """How a value is written, and what it becomes."""
 
-    TEXT = "a text"
+    TEXT = "a string"
     PATH = "a path"
     COUNT = "a whole number"
     DURATION = "a duration"
     SIZE = "a size"
     FLAG = "true or false"
-    CHOICE = "one of a few words"
-    LIST = "a list of texts"
+    CHOICE = "a choice"
+    LIST = "a list of strings"
 
 
 @define(frozen=True)
@@ -65,7 +66,12 @@ class Key:
     low: int = 0
     high: int = MANY
     choices: Collection[str] = ()
-    help: str = ""
+    _help: str = ""
+
+    @property
+    def help(self) -> str:
+        """The description. For a state machine's setting it is the field's docstring, read from the source on first use."""
+        return self._help or field_docs(LIMITS[self.section]).get(self.field, "").removesuffix(".")
 
     @property
     def path(self) -> str:
@@ -87,7 +93,7 @@ def _key(kind: Kind, default: Any, help: str, *, low: int = 0, high: int = MANY,
 
 @define(frozen=True)
 class BlockSettings:
-    bytes: int = _key(Kind.SIZE, 2 * 2**20, "the blocks into which the command line cuts what it stores", low=1, high=2**26)
+    bytes: int = _key(Kind.SIZE, 2 * 2**20, "block size used by `pinfold put`", low=1, high=2**26)
     """The default holds 16 tokens of a model with 32 layers and 8 K/V heads of 128 numbers of 2 bytes."""
 
 
@@ -95,62 +101,62 @@ class BlockSettings:
 class DirectorySettings:
     """The process around the directory machine."""
 
-    bind: str = _key(Kind.TEXT, "tcp://127.0.0.1:7400", "where it listens; port 0 chooses a free one")
-    advertise: str = _key(Kind.TEXT, "", "the address that others use, where it differs from bind")
+    bind: str = _key(Kind.TEXT, "tcp://127.0.0.1:7400", "listen address; port 0 chooses a free port")
+    advertise: str = _key(Kind.TEXT, "", "address that peers connect to, if it differs from bind")
     metrics: str = _key(Kind.TEXT, "", METRICS_HELP)
-    data: Path = _key(Kind.PATH, Path("pinfold-data/directory"), "the folder of its metadata store")
+    data: Path = _key(Kind.PATH, Path("pinfold-data/directory"), "folder of the metadata store")
     store: str = _key(
-        Kind.CHOICE, "lmdb", "where its metadata are; from memory a start makes them anew, of what nodes and stores have",
+        Kind.CHOICE, "lmdb", "metadata backend; `memory` avoids disk syncs, but a restart rebuilds it and ends all sessions",
         choices=("lmdb", "memory"),
     )  # fmt: skip
-    shard: int = _key(Kind.COUNT, 0, "which shard it serves", high=4_095)
-    shards: int = _key(Kind.COUNT, 1, "how many shards there are; fixed when the store is made", low=1, high=4_096)
+    shard: int = _key(Kind.COUNT, 0, "index of the shard that this directory serves", high=4_095)
+    shards: int = _key(Kind.COUNT, 1, "number of shards; fixed when the metadata store is created", low=1, high=4_096)
     quotas: tuple[str, ...] = _key(
-        Kind.LIST, (), "the most room that the groups of a tenant may have, as chat=200GiB; *=50GiB: of each that is not named"
+        Kind.LIST, (), "capacity quotas per tenant, such as `chat=200GiB`; `*=50GiB` applies to each unlisted tenant"
     )
-    cluster: str = _key(Kind.TEXT, "", "the id in the marks of its folders, for a store that is new; by default a new one")
+    cluster: str = _key(Kind.TEXT, "", "cluster ID for a new metadata store, used in ownership markers; generated by default")
     inbox_max: int = _key(
-        Kind.COUNT, DIRECTORY.inbox_max, "messages that wait; above, only what gives back is taken", low=1, high=1_000_000
+        Kind.COUNT, DIRECTORY.inbox_max, "maximum queued messages; above it, only releases are accepted", low=1, high=1_000_000
     )
-    batch_max: int = _key(Kind.COUNT, DIRECTORY.batch_max, "steps in one commit", low=1, high=100_000)
+    batch_max: int = _key(Kind.COUNT, DIRECTORY.batch_max, "maximum steps in one group commit", low=1, high=100_000)
     restarts_max: int = _key(
-        Kind.COUNT, DIRECTORY.restarts_max, "terms in a row that may end by a failed commit before the process ends", high=100
+        Kind.COUNT, DIRECTORY.restarts_max, "consecutive restarts after failed commits before the process exits", high=100
     )
-    store_max_bytes: int = _key(Kind.SIZE, 64 * 2**30, "how large the metadata store may grow", low=2**20)
+    store_max_bytes: int = _key(Kind.SIZE, 64 * 2**30, "maximum size of the metadata store", low=2**20)
 
 
 @define(frozen=True)
 class NodeSettings:
     """The process around the node machine."""
 
-    name: str = _key(Kind.TEXT, "", "its name: it has to be given, and no other node of the cluster may have it")
-    bind: str = _key(Kind.TEXT, "tcp://127.0.0.1:0", "where it listens; port 0 chooses a free one")
-    advertise: str = _key(Kind.TEXT, "", "the address that others use, where it differs from bind")
+    name: str = _key(Kind.TEXT, "", "node name; required, and unique in the cluster")
+    bind: str = _key(Kind.TEXT, "tcp://127.0.0.1:0", "listen address; port 0 chooses a free port")
+    advertise: str = _key(Kind.TEXT, "", "address that peers connect to, if it differs from bind")
     metrics: str = _key(Kind.TEXT, "", METRICS_HELP)
-    directories: tuple[str, ...] = _key(Kind.LIST, ("tcp://127.0.0.1:7400",), "one endpoint per shard, in shard order")
-    data: Path = _key(Kind.PATH, Path("pinfold-data/node"), "the folder of its SSD tier")
-    hbm_bytes: int = _key(Kind.SIZE, 0, "its HBM tier; 0 for none")
-    device: str = _key(Kind.TEXT, "cuda", "where its HBM tier is, as torch names it")
-    dram_bytes: int = _key(Kind.SIZE, 2**30, "its DRAM tier; 0 for none")
-    share: bool = _key(Kind.FLAG, True, "whether processes of its user on its machine may read its DRAM tier by themselves")
+    directories: tuple[str, ...] = _key(Kind.LIST, ("tcp://127.0.0.1:7400",), "directory endpoints, one per shard in shard order")
+    data: Path = _key(Kind.PATH, Path("pinfold-data/node"), "folder of the SSD tier")
+    hbm_bytes: int = _key(Kind.SIZE, 0, "capacity of the HBM (GPU memory) tier; 0 disables it")
+    device: str = _key(Kind.TEXT, "cuda", "torch device of the HBM tier")
+    dram_bytes: int = _key(Kind.SIZE, 2**30, "capacity of the DRAM tier; 0 disables it")
+    share: bool = _key(Kind.FLAG, True, "let same-host processes of the same user read the DRAM tier through shared memory")
     tenant: str = _key(
-        Kind.TEXT, "", "the only tenant whose groups come into its DRAM tier, so that with keys its clients may read there, too"
+        Kind.TEXT, "", "reserve the DRAM tier for this tenant, so that its clients can use shared memory with authentication on"
     )
-    ssd_bytes: int = _key(Kind.SIZE, 8 * 2**30, "its SSD tier; 0 for none")
+    ssd_bytes: int = _key(Kind.SIZE, 8 * 2**30, "capacity of the SSD tier; 0 disables it")
     group_bytes: int = _key(
-        Kind.SIZE, 0, "the largest group that it takes; it keeps twice as much free. 0: a sixteenth of its room, 512MiB at most"
+        Kind.SIZE, 0, "maximum group size; twice this is kept free for tier moves. 0: a sixteenth of capacity, up to 512MiB"
     )
     ephemeral: bool = _key(
-        Kind.FLAG, NODE.ephemeral, "its disk comes empty with a new machine: one without a mark is a new one, not away"
+        Kind.FLAG, NODE.ephemeral, "treat a disk without an ownership marker as new rather than unmounted (ephemeral disks)"
     )
-    high_percent: int = _key(Kind.COUNT, 90, "fill of a tier above which the coldest copies go down a tier", low=1, high=100)
-    low_percent: int = _key(Kind.COUNT, 75, "fill down to which they go", low=0, high=100)
+    high_percent: int = _key(Kind.COUNT, 90, "tier usage above which the coldest copies are demoted", low=1, high=100)
+    low_percent: int = _key(Kind.COUNT, 75, "tier usage at which demotion stops", low=0, high=100)
     stop_limit_ms: int = _key(
-        Kind.DURATION, NODE.stop_ms, "how long a node that is asked to end may write its memory to its SSD; 0: not at all",
+        Kind.DURATION, NODE.stop_ms, "time allowed for flushing memory to SSD on shutdown; 0 disables the flush",
         high=DAY_MS,
     )
-    workers: int = _key(Kind.COUNT, 2, "threads for disk and store work", low=1, high=256)
-    work_max: int = _key(Kind.COUNT, 1_024, "pieces of byte work that wait or run", low=1, high=1_000_000)
+    workers: int = _key(Kind.COUNT, 2, "threads for SSD and shared store I/O", low=1, high=256)
+    work_max: int = _key(Kind.COUNT, 1_024, "maximum queued or running storage I/O operations", low=1, high=1_000_000)
 
 
 @define(frozen=True)
@@ -160,27 +166,27 @@ class ClientSettings:
 
 @define(frozen=True)
 class LoggingSettings:
-    level: str = _key(Kind.CHOICE, "info", "the least that is told", choices=("debug", "info", "warning", "error"))
-    form: str = _key(Kind.CHOICE, "human", "one JSON object a line, or text", choices=("human", "json"))
+    level: str = _key(Kind.CHOICE, "info", "minimum log level", choices=("debug", "info", "warning", "error"))
+    form: str = _key(Kind.CHOICE, "human", "log format: text, or one JSON object per line", choices=("human", "json"))
 
 
 @define(frozen=True)
 class KeySettings:
     """`keys.py` reads what they name."""
 
-    file: str = _key(Kind.TEXT, "", "the key of this process; without one, everybody who reaches a port may do everything")
+    file: str = _key(Kind.TEXT, "", "access key file of this process; without one, authentication and encryption are off")
     plain: bool = _key(
-        Kind.FLAG, False, "a server's word that nobody listens on its network: all but greetings goes there unencrypted"
+        Kind.FLAG, False, "on a trusted network, let this server's traffic go unencrypted after the handshake"
     )
-    list: str = _key(Kind.TEXT, "", "the directory's list of those who may come; by default `allowed` beside its key")
+    list: str = _key(Kind.TEXT, "", "the directory's allowlist file; by default `allowed` next to its key file")
 
 
 @define(frozen=True)
 class StoreSettings:
     """A remote store: a directory that all nodes share."""
 
-    path: Path = _key(Kind.PATH, Path(), "the shared directory")
-    capacity_bytes: int = _key(Kind.SIZE, 2**30, "what may be reserved in it", low=1)
+    path: Path = _key(Kind.PATH, Path(), "folder that all nodes share")
+    capacity_bytes: int = _key(Kind.SIZE, 2**30, "capacity of the shared store", low=1)
 
 
 @define(frozen=True)
@@ -245,7 +251,7 @@ def quotas_of(texts: tuple[str, ...], shards: int = 1) -> tuple[tuple[str, int],
         tenant, _, size = text.rpartition("=")
         slots = parse_size_bytes(size) // shards // SLOT_BYTES if tenant else 0
         if not slots:
-            raise ValueError(f"{text!r} is no quota, such as chat=200GiB")
+            raise ValueError(f"invalid quota {text!r}: expected TENANT=SIZE, such as chat=200GiB")
         found[tenant] = slots
     return tuple(found.items())
 
@@ -284,6 +290,7 @@ FILLED_IN: Final = frozenset({
 
 ZERO_MEANS_SOMETHING: Final = frozenset({
     "grace_ms", "retry_after_ms", "check_all_every", "seed", "calls_per_s", "failed_spills_max", "low", "local_moves_max",
+    "scrub_ms",
 })  # fmt: skip
 
 CHOICES: Final[dict[str, Collection[str]]] = {
@@ -321,7 +328,7 @@ def _limit(section: str, attribute: Any) -> Key:
         kind, high = Kind.DURATION, min(high, DAY_MS)
     elif name.endswith("_bytes"):
         kind = Kind.SIZE
-    return Key(section, plain_name(name), name, kind, default, low, high, choices, "a limit of the machine")
+    return Key(section, plain_name(name), name, kind, default, low, high, choices)
 
 
 def keys_of(section: str) -> dict[str, Key]:

@@ -29,7 +29,7 @@ KEYS_MAX: Final = 10_000
 
 
 class KeyFileError(WorldError):
-    """Raised when a key or a list can't be used. The sentence names the file."""
+    """An access key file or allowlist is unusable. The message names the file."""
 
     exit_code = 2
 
@@ -46,7 +46,7 @@ def read_key(file: Path) -> OwnKey:
     """Raises KeyFileError."""
     try:
         if file.stat().st_mode & 0o007:
-            raise KeyFileError(f"everybody on this machine can read the key {file}: chmod 600 {file}")
+            raise KeyFileError(f"the key {file} is world-readable: run chmod 600 {file}")
         said = tomllib.loads(file.read_text(encoding="utf-8"))
         check_role(said["role"])
         raw_of(said["public"])
@@ -54,19 +54,19 @@ def read_key(file: Path) -> OwnKey:
     except OSError as error:
         raise KeyFileError(f"cannot read the key {file}: {error.strerror}") from None
     except (ValueError, KeyError, TypeError, AttributeError) as error:
-        raise KeyFileError(f"{file} is no key of pinfold's ({error}): make one with `pinfold keys new`") from None
+        raise KeyFileError(f"{file} is not a pinfold key ({error}): create one with `pinfold keys new`") from None
     return OwnKey(said["role"], KeyPair(said["public"], said["secret"]))
 
 
 def write_key(file: Path, role: str, pair: KeyPair) -> None:
     """A new file. Raises KeyFileError if there is one already: a key that is in use must not be lost."""
-    text = f'# Whoever has this file is {role}.\nrole = "{role}"\npublic = "{pair.public}"\nsecret = "{pair.secret}"\n'
+    text = f'# Keep secret: grants the role {role}.\nrole = "{role}"\npublic = "{pair.public}"\nsecret = "{pair.secret}"\n'
     try:
         file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         with os.fdopen(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", encoding="utf-8") as made:
             made.write(text)
     except FileExistsError:
-        raise KeyFileError(f"there is a key {file} already: remove it, or give the new one a --name") from None
+        raise KeyFileError(f"the key {file} already exists: remove it, or pass another --name") from None
     except OSError as error:
         raise KeyFileError(f"cannot write the key {file}: {error.strerror}") from None
 
@@ -77,7 +77,7 @@ def server_key(settings: KeySettings, role: str) -> KeyPair | None:
         return None
     own = read_key(Path(settings.file).expanduser())
     if own.role != role:
-        raise KeyFileError(f"{settings.file} is the key of {own.role}, and this is {role}")
+        raise KeyFileError(f"{settings.file} has the role {own.role}, but this process needs {role}")
     return own.pair
 
 
@@ -120,7 +120,7 @@ def list_of(settings: KeySettings) -> Path:
     if settings.list:
         return Path(settings.list).expanduser()
     if not settings.file:
-        raise KeyFileError("where is the list of keys? Say --list FILE, or name the directory's key (keys.file)")
+        raise KeyFileError("no key allowlist configured: pass --list FILE, or set keys.file to the directory's key file")
     return Path(settings.file).expanduser().with_name(LIST_NAME)
 
 
@@ -132,7 +132,7 @@ def read_list(file: Path) -> dict[str, str]:
     except FileNotFoundError:
         return {}
     except (OSError, UnicodeDecodeError) as error:
-        raise KeyFileError(f"cannot read the list of keys {file}: {error}") from None
+        raise KeyFileError(f"cannot read the allowlist {file}: {error}") from None
     for number, line in enumerate(lines, 1):
         words = line.partition("#")[0].split()
         if not words:
@@ -141,12 +141,12 @@ def read_list(file: Path) -> dict[str, str]:
             key, role = words
             raw_of(key)
             if check_role(role) == DIRECTORY:
-                raise ValueError("a directory is known by its address, and not by this list")
+                raise ValueError("a directory's key is part of its endpoint and does not belong on the allowlist")
         except ValueError as error:
-            raise KeyFileError(f"{file}, line {number}: {error}; a line is KEY ROLE") from None
+            raise KeyFileError(f"{file}, line {number}: {error}; expected KEY ROLE") from None
         roles[key] = role
     if len(roles) > KEYS_MAX:
-        raise KeyFileError(f"{file} has {len(roles)} keys; {KEYS_MAX} are the most")
+        raise KeyFileError(f"{file} has {len(roles)} keys; the limit is {KEYS_MAX}")
     return roles
 
 
@@ -180,7 +180,7 @@ class ListFile:
             return None
         began, self._seen = self._seen is None, stamp
         if not stamp and not began:
-            raise KeyFileError(f"the list of keys {self.file} is gone; the last one counts until there is another")
+            raise KeyFileError(f"the allowlist {self.file} is missing; the last version stays in effect")
         return read_list(self.file)
 
     def _stamp(self) -> tuple[int, ...]:

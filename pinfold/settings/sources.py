@@ -47,7 +47,7 @@ NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,127}")
 
 
 class ConfigError(PinfoldError):
-    """Raised when a setting is unknown, malformed or out of range. The sentence names where it stands and what was expected."""
+    """A setting is unknown, malformed or out of range. The message gives its source and the expected value."""
 
     exit_code = 2
 
@@ -179,7 +179,7 @@ def unknown(where: str, what: str, name: str, known: Iterable[str]) -> ConfigErr
     """A refusal of a name, with the nearest known one."""
     names = list(known)
     near = difflib.get_close_matches(name, names, 1, 0.5)
-    hint = f"; did you mean {near[0]!r}?" if near else f"; known are {', '.join(names)}"
+    hint = f"; did you mean {near[0]!r}?" if near else f"; choose one of {', '.join(names)}"
     return ConfigError(f"{where}: unknown {what} {name!r}{hint}")
 
 
@@ -201,7 +201,7 @@ class _Gathered:
 
     def store(self, name: str, table: Mapping[str, Any], origin: str, *, text: bool) -> None:
         if not NAME.fullmatch(name):
-            raise ConfigError(f"{origin}: {name!r} is no name of a store: use letters, digits, '-', '_' and '.'")
+            raise ConfigError(f"{origin}: invalid store name {name!r}: use letters, digits, '-', '_' and '.'")
         self.stores[name] = None
         for key_name, plain in table.items():
             key = STORE_KEYS.get(key_name)
@@ -294,7 +294,7 @@ def load(
         for key in STORE_KEYS.values():
             path = f"stores.{name}.{key.name}"
             if key.name == "path" and path not in gathered.values:
-                raise ConfigError(f"store {name!r} needs a path: say stores.{name}.path")
+                raise ConfigError(f"store {name!r} needs a path: set stores.{name}.path")
             values[path] = gathered.values.get(path, key.default)
             origins[path] = gathered.origins.get(path, "default")
     _check(values, origins)
@@ -337,11 +337,11 @@ def _check(values: Mapping[str, Any], origins: Mapping[str, str]) -> None:
         for endpoint in values[path]:
             _check_endpoint(path, endpoint, origins[path], needed=True)
     if not values["node.dram"] and not values["node.ssd"]:
-        raise ConfigError("a node needs a tier: node.dram or node.ssd must have room")
+        raise ConfigError("a node needs a tier: set node.dram or node.ssd above 0")
     for path in ("node.hbm", "node.dram", "node.ssd"):
         if 0 < values[path] < SLOT_BYTES:
             text = show(key_at(path), values[path])
-            raise ConfigError(f"{origins[path]}: {path} ({text}) has no room for the smallest block ({SLOT_BYTES} bytes)")
+            raise ConfigError(f"{origins[path]}: {path} ({text}) is below the minimum of one slot ({SLOT_BYTES} bytes)")
 
 
 PORT_MAX: Final = 65_535

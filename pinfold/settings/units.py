@@ -33,7 +33,7 @@ def _scaled(text: str, number: str, factor: int) -> int:
     scaled = int(whole + part) * factor
     unit = int(10 ** len(part))
     if scaled % unit:
-        raise ValueError(f"{text!r} is no whole number of the smallest unit")
+        raise ValueError(f"{text!r} is not a whole number of the smallest unit")
     return scaled // unit
 
 

@@ -60,7 +60,7 @@ def test_two_choices_take_the_less_busy_of_two() -> None:
 
 
 def test_an_unknown_policy_is_named() -> None:
-    with pytest.raises(ValueError, match="no policy 'fastest'; there are cost, locality"):
+    with pytest.raises(ValueError, match="unknown policy 'fastest': choose one of cost, locality"):
         advise(CHAIN, [], {}, policy="fastest")
 
 

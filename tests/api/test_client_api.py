@@ -96,7 +96,7 @@ def test_an_array_has_the_type_that_the_key_names(world: World) -> None:
 
 
 def test_blocks_that_do_not_fit_the_key_are_refused_at_once(world: World) -> None:
-    with pytest.raises(ValueError, match="2 blocks, 1 were given"):
+    with pytest.raises(ValueError, match="2 blocks, but 1 were given"):
         world.cache.put_cache(KEY, [b"x"])
 
 

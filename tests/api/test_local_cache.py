@@ -183,7 +183,7 @@ def test_what_makes_no_sense_is_said_at_once(tmp_path: Path) -> None:
         pinfold.LocalCache(ssd="1GiB")
     with pytest.raises(ValueError, match="a disk tier needs both"):
         pinfold.LocalCache(path=tmp_path)
-    with pinfold.LocalCache(MIB, MIB, tmp_path), pytest.raises(StoreError, match="one writer: `pinfold up`"):
+    with pinfold.LocalCache(MIB, MIB, tmp_path), pytest.raises(StoreError, match="use `pinfold up`"):
         pinfold.LocalCache(MIB, MIB, tmp_path)
     with pytest.raises(pinfold.CallFailed, match="at most 1048576 bytes"), pinfold.LocalCache(dram=MIB) as cache:
         cache.put_cache(key("large"), [bytes(2 * MIB)])

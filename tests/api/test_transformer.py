@@ -98,7 +98,7 @@ def test_a_tensor_that_is_not_what_the_key_says_is_refused(toy: Toy) -> None:
         cache.put_cache(KEY, kept)
         with pytest.raises(ValueError, match="has dtype float64"):
             cache.get_into(KEY, [torch.empty(LAYOUT.shape, dtype=torch.float64)] * LAYERS)
-        with pytest.raises(ValueError, match="its buffer 10"):
+        with pytest.raises(ValueError, match="its buffer has 10"):
             cache.get_into(KEY, [bytearray(10)] * LAYERS)
         with pytest.raises(ValueError, match=f"has {LAYERS} blocks, 1 buffers"):
             cache.get_into(KEY, [bytearray(10)])

@@ -114,7 +114,7 @@ def test_too_much_work_ends_at_once_and_giving_back_has_room(threaded: Callable[
     for number in (1, 2, 3):
         work.submit(ssd_store(number, number))
     work.submit(ReleaseInstance(4, at(CopyId(0, 8, 0), Tier.SSD)))
-    assert work.poll() == [WorkFailed(3, CopyId(0, 3, 0), Reason.FAILED, "the storage I/O queue is full (2 jobs, node.work_max)")]
+    assert work.poll() == [WorkFailed(3, CopyId(0, 3, 0), Reason.FAILED, "the I/O queue is full (2 jobs)")]
     gate.open.set()
     assert sorted(completion.job for completion in settle(work, 3)) == [1, 2, 4]
     work.submit(ssd_store(5, 5))

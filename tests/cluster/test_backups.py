@@ -87,7 +87,7 @@ def test_lost_metadata_cost_nothing_that_nodes_and_stores_have(
     shelf.put("in memory", "n2")
     cli("move", shelf.put("in the store", "n1"), "shared")
     cli("replicate", shelf.put("in two places", "n1", "--tier", "ssd"), "n2")
-    assert "end it first" in cli("restore", str(copy), code=None).err
+    assert "stop it first" in cli("restore", str(copy), code=None).err
     lose(cluster)
     cluster.kill("n1")
     restored = cli("restore", *([str(copy)] if backed_up else ["--from-nodes"]), "--json").data
@@ -109,7 +109,7 @@ def test_metadata_of_another_version_say_whose_they_are(capfd: pytest.CaptureFix
             store.commit([(effects.META, effects.META, Directory.blank("c1").meta)])
         said = cli("restore", "--from-nodes", "--data", str(data), code=None)
         if version == FORMAT:
-            assert "Say --cluster ID" in said.err  # it may be a new cluster, beside the disks of the one that is sought
+            assert "Pass --cluster ID" in said.err  # it may be a new cluster, beside the disks of the one that is sought
         else:
             assert said.code == 0
             assert "run that release, or rebuild them with `pinfold restore --from-nodes`" in cli(
@@ -143,7 +143,7 @@ def test_a_copy_in_the_place_of_the_metadata_is_noticed_before_anything_is_freed
     shutil.move(tmp_path / "copy", cluster.store_folder)
     with pytest.raises(ClusterError, match="is a copy and may be out of date; run `pinfold restore`"):
         cluster.restart("directory")
-    assert "is a copy, and may be old" in cli("doctor", code=1).out
+    assert "is a copy and may be out of date" in cli("doctor", code=1).out
     assert cli("restore", "--json").data["kept"].endswith(".before-1")
     assert re.search(r"1 in .*; the newest is .*before-1, 0.0 hours old, at revision \d+", cli("doctor", code=None).out)
     cluster.restart("directory")

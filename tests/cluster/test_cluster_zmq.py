@@ -325,7 +325,7 @@ def test_a_second_directory_on_one_store_is_refused_and_the_first_serves_on(
 
 def test_an_address_or_a_disk_in_use_is_one_sentence(cluster: LocalCluster, bare: Cli, tmp_path: Path) -> None:
     assert cluster.endpoint in bare("directory", "--data", str(tmp_path / "store"), "--bind", cluster.endpoint, code=1).err
-    assert "say --name" in bare("node", "--data", str(cluster.data / "n1"), code=2).err
+    assert "pass --name" in bare("node", "--data", str(cluster.data / "n1"), code=2).err
     assert str(cluster.data / "n1") in bare("node", "--name", "n9", "--data", str(cluster.data / "n1"), code=1).err
     (tmp_path / "file").write_text("x")
     said = bare("node", "--name", "n9", "--data", str(tmp_path / "file"), code=1).err
@@ -366,7 +366,7 @@ def test_a_child_that_can_not_start_is_told_with_its_own_words_and_nothing_stays
     (tmp_path / "directory").mkdir()
     (tmp_path / "directory" / "other.txt").write_text("x")
     cluster = LocalCluster(ClusterOptions(nodes=("n1",), data=tmp_path))
-    with pytest.raises(ClusterError, match=r"ended with exit code 2.*other\.txt"):
+    with pytest.raises(ClusterError, match=r"exited with code 2.*other\.txt"):
         cluster.start()
     assert not any(member.alive for member in cluster.nodes.values())
     with pytest.raises(ConfigError):

@@ -315,7 +315,7 @@ def test_a_full_disk_costs_no_directory_and_no_query_and_changes_go_on_when_ther
     assert code == 0
     assert refusals(wire) == ["NotStored", "NotStored", "NotStored", "NoSpace"]
     told = {message.token: message.answer for _, message in wire.sent if isinstance(message, answers.Told)}
-    assert "no room" in told["full"].trouble
+    assert "is full" in told["full"].trouble
     assert told["full"].sessions == 1
     assert told["room"].trouble == ""
     assert "accepting new groups again" in said

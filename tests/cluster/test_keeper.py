@@ -57,4 +57,4 @@ def test_pauses_grow_and_there_is_an_end_to_it_unless_it_has_lasted() -> None:
         assert cluster.starts == starts + 1
     cluster.runs = False
     assert not keeper.look(now)
-    assert "keeps ending" in said[-1]
+    assert "keeps exiting" in said[-1]

@@ -117,9 +117,9 @@ def test_a_report_in_another_s_name_changes_nothing(locked: Locked) -> None:
         before = cache.status().nodes[0]
         with locked.wire("client:b", "client/mallory") as wire:
             wire.send(locked.cluster.endpoint, reports.Heartbeat(NodeName("n1"), before.incarnation, 1, 1, last=True))
-            until(lambda: wire.poll(20) or "sent on behalf of another node" in locked.log("directory"), "the heartbeat is refused")
+            until(lambda: wire.poll(20) or "on behalf of another node" in locked.log("directory"), "the heartbeat is refused")
             wire.send(locked.cluster.endpoint, reports.Register(NodeName("n9"), "boot", Peer(wire.name), 1_000))
-            until(lambda: wire.poll(20) or "not permitted for the key's role" in locked.log("directory"), "the registration is refused")
+            until(lambda: wire.poll(20) or "for the key's role" in locked.log("directory"), "the registration is refused")
         after = cache.status()
         assert (after.nodes[0].incarnation, after.nodes[0].alive) == (before.incarnation, True)
         assert "n9" not in [line.node for line in after.nodes]
@@ -199,12 +199,12 @@ def test_a_withdrawn_key_is_refused_at_once_on_open_connections_too(locked: Lock
         assert until(lambda: reason_of(cache.status), "the directory refuses it") == "Forbidden"
         assert until(lambda: reason_of(lambda: cache.read(route)), "the node refuses it") in ("Forbidden", "Unreachable")
         assert time.monotonic() - withdrawn < SOON_S
-        until(lambda: "its key has been withdrawn" in locked.log("n1"), "the node has said so")
+        until(lambda: "its key has been revoked" in locked.log("n1"), "the node has said so")
     assert locked.readable(), "the tenant's other key goes on"
 
 
 def test_who_has_no_key_gets_no_word_in(locked: Locked) -> None:
-    with pytest.raises(probe.NoAnswer, match="its address has a key"):
+    with pytest.raises(probe.NoAnswer, match="requires authentication"):
         probe.status(locked.cluster.endpoint, 300)
     with ClientWire("client/x") as wire:
         wire.send(without_key(locked.cluster.endpoint), requests.NodeStat(Peer("client/x"), "t"))
@@ -232,7 +232,7 @@ def test_the_command_line_makes_lists_and_withdraws_keys(capfd: pytest.CaptureFi
     cli("keys", "add", directory["key"], "--role", "client:a", *where)
     assert len(cli("keys", "list", *where).data) == 2
     assert cli("keys", "remove", "client:a", *where).data == [{"key": directory["key"], "role": "client:a"}]
-    assert "is not on the list" in cli("keys", "remove", "client:a", *where, code=None).err
+    assert "is not on the allowlist" in cli("keys", "remove", "client:a", *where, code=None).err
     assert "already" in cli("keys", "new", str(tmp_path), "--role", "node:n1", code=2).err
     assert "invalid role" in cli("keys", "new", str(tmp_path), "--role", "client:a/b", code=2).err
     assert "this is directory" in cli("directory", "--key", node["file"], "--data", str(tmp_path / "d"), code=2).err

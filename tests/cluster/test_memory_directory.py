@@ -112,9 +112,9 @@ def test_the_command_line_says_where_the_records_are(
     cluster: LocalCluster, capfd: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     cli = in_process(capfd, ("--config", str(cluster.config_file)))
-    assert "kept in memory alone" in cli("status").out
-    assert "nothing to copy" in cli("backup", str(tmp_path / "copy"), code=2).err
-    assert "say --from-nodes" in cli("restore", str(tmp_path / "copy"), code=2).err
+    assert "in-memory metadata" in cli("status").out
+    assert "nothing to back up" in cli("backup", str(tmp_path / "copy"), code=2).err
+    assert "pass --from-nodes" in cli("restore", str(tmp_path / "copy"), code=2).err
     findings = {found["what"]: found["sentence"] for found in cli("doctor", "--json", code=None).data["findings"]}
-    assert findings["store"].endswith("records in memory alone")
+    assert findings["store"].endswith("in-memory metadata")
     assert "none is needed" in findings["backup"]

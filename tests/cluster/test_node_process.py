@@ -102,7 +102,7 @@ def test_a_node_does_not_join_without_its_disk_or_with_anothers_folder(tmp_path:
     with opened(tmp_path) as (loop, _, _):
         join(loop, "c1")
     (tmp_path / "n1" / "ssd" / "mark").unlink()
-    with opened(tmp_path) as (loop, _, _), pytest.raises(TierRefused, match="is marked 'c1 pool' and not 'c2 pool'"):
+    with opened(tmp_path) as (loop, _, _), pytest.raises(TierRefused, match="is marked 'c1 pool', expected 'c2 pool'"):
         join(loop, "c2")
 
 
@@ -119,7 +119,7 @@ def test_nothing_is_deleted_before_it_is_known_whose_it_is(tmp_path: Path) -> No
         loop.begin()
         with pytest.raises(TierIo, match="until the owner of"):
             disk.release(two.instance)
-        with pytest.raises(TierRefused, match="is marked 'c1 n1' and not 'c2 n1'"):
+        with pytest.raises(TierRefused, match="is marked 'c1 n1', expected 'c2 n1'"):
             join(loop, "c2")
         assert damaged.exists()
     with opened(tmp_path) as (loop, disk, _):
@@ -326,12 +326,12 @@ def test_a_node_ends_with_its_device(tmp_path: Path, monkeypatch: pytest.MonkeyP
                 tiers[Tier.HBM].write(one.instance, one.spec, (0,), one.checksums, one.data)
     assert process._host.asked()
     assert process._device_is_lost
-    assert log.stream.getvalue().count("the device is lost") == 1
+    assert log.stream.getvalue().count("device lost") == 1
 
 
 def test_one_signal_to_a_node_that_ends_for_another_reason_does_not_cut_its_end_short() -> None:
     """It is writing down what is in memory alone."""
     with ProcessHost() as host:
-        host.reason = "the device is lost"
+        host.reason = "device lost"
         os.kill(os.getpid(), signal.SIGTERM)
         assert host.reason == "SIGTERM"

@@ -65,4 +65,4 @@ def test_nothing_is_left_of_what_was_begun_before(store: str, capfd: pytest.Capt
         cli = in_process(capfd, ("--endpoints", cluster.endpoint, "--json"))
         assert cli("evict", "--tenant", "t").data["outcome"] == "purged"
         assert len(files(cluster)) == 1, "the other tenant's"
-        assert "name a group" in cli("evict", code=2).err
+        assert "pass either a group" in cli("evict", code=2).err

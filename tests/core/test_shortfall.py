@@ -140,7 +140,7 @@ def test_status_and_doctor_say_whose_disk_is_short(monkeypatch: pytest.MonkeyPat
     world = World(N1, capacity=100)
     beat(world, 50)
     report = evolve(world.query(c.Status(CLIENT, "")), trouble="the disk is full")
-    assert "             short     the disk of SSD has no room for 200KiB of that" in _status_lines(report, [])
+    assert "             short     the SSD disk is 200KiB short of its configured capacity" in _status_lines(report, [])
     monkeypatch.setattr(probe, "status", lambda *_: report)
     monkeypatch.setattr(probe, "why_unreached", lambda _: "")
     settings = load({}).settings

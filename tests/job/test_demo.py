@@ -101,11 +101,11 @@ def test_a_malformed_trace_is_one_sentence_and_exit_code_2(tmp_path: Path) -> No
 @pytest.mark.parametrize(
     ("arguments", "sentence"),
     [
-        (["replay", "--no-bytes"], "--no-bytes goes with --embedded"),
+        (["replay", "--no-bytes"], "--no-bytes requires --embedded"),
         (["replay", "--capacity", "12"], "takes unbounded, blocks such as 1500blocks, or a size such as 64MiB"),
         (["replay", "--policy", "mru"], "'mru' is not one of"),
         (["replay", "--requests", "0"], "0 is not in the range"),
-        (["demo", "--requests", "19"], "a demo takes at least 20 requests"),
+        (["demo", "--requests", "19"], "a demo needs at least 20 requests"),
         (["demo", "--report", "/nowhere/at/all.html"], "there is no folder /nowhere/at"),
     ],
 )

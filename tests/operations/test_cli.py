@@ -41,15 +41,15 @@ def bare(capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp
 @pytest.mark.parametrize(
     ("arguments", "expected"),
     [
-        (("statt",), "there is no command 'statt'; did you mean 'stat'?"),
+        (("statt",), "unknown command 'statt'; did you mean 'stat'?"),
         (("ls", "--limt", "3"), "--limt"),
         (("stat",), "GROUP"),
-        (("stat", "xyz"), "'xyz' is no group id; one looks like"),
-        (("unpin", "h1.2", "--session", "s"), "'h1.2' is no hold id"),
-        (("unpin", "--session", "s"), "name one hold, or say --all"),
-        (("unpin", "--all", "--session", "client/db7:41:9f"), "names a process (HOST:PID) and no session: end it"),
-        (("move", NOBODY), "name a node or store to move to, or the move to --cancel"),
-        (("put", "--block-bytes", "4 parsecs"), "'4 parsecs' is no size; one looks like 4KiB or 64MiB"),
+        (("stat", "xyz"), "'xyz' is not a valid group id; example:"),
+        (("unpin", "h1.2", "--session", "s"), "'h1.2' is not a valid hold id"),
+        (("unpin", "--session", "s"), "pass one hold ID, or --all"),
+        (("unpin", "--all", "--session", "client/db7:41:9f"), "is a process (HOST:PID), not a session: stop it"),
+        (("move", NOBODY), "pass a target node or store, or --cancel with a migration ID"),
+        (("put", "--block-bytes", "4 parsecs"), "'4 parsecs' is not a valid size; example: 4KiB or 64MiB"),
         (("put", "--tokens", "9:1"), "takes FIRST:LAST"),
         (("put", "no-such-file"), "no-such-file"),
         (("ls", "--timeout", "5"), '--timeout: client.timeout must be a duration such as "200ms", "1s" or "5m", not "5"'),
@@ -57,10 +57,10 @@ def bare(capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp
         (("ls", "--set", "client.timout=1s"), "--set client: unknown key 'timout'; did you mean 'timeout'?"),
         (("ls", "--set", "timeout"), "--set takes section.key=value"),
         (("ls", "--config", "nowhere.toml"), "cannot read the configuration nowhere.toml: No such file or directory"),
-        (("restore", "--from-nodes"), "no folder here has a mark. Say --cluster ID"),
-        (("restore", "monday", "--from-nodes"), "--from-nodes goes with no backup"),
-        (("up", "--nodes", "0"), "1 to 64 nodes"),
-        (("up", "--nodes", "a,a"), "takes a number, or names"),
+        (("restore", "--from-nodes"), "no local folder has an ownership marker. Pass --cluster ID"),
+        (("restore", "monday", "--from-nodes"), "--from-nodes cannot be combined with BACKUP"),
+        (("up", "--nodes", "0"), "between 1 and 64"),
+        (("up", "--nodes", "a,a"), "expected a number, or unique names"),
         (("node", "--dram", "0", "--ssd", "0"), "a node needs a tier"),
         (("directory", "--shard", "3"), "directory.shard (3) must be less than directory.shards (1)"),
     ],
@@ -76,11 +76,11 @@ def test_what_can_not_be_meant_is_one_sentence_and_exit_code_2(bare: Cli, argume
 def test_an_error_is_an_object_with_json(bare: Cli) -> None:
     said = bare("ls", "--json", "--endpoints", "tcp://127.0.0.1:1", "--timeout", "300ms", code=4)
     assert json.loads(said.err) == {
-        "error": "DeadlineReached; no answer in time from tcp://127.0.0.1:1 (--endpoints), it surely did not happen; "
-        "`pinfold doctor` looks why",
+        "error": "DeadlineReached; timed out waiting for tcp://127.0.0.1:1 (--endpoints), the operation had no effect; "
+        "run `pinfold doctor` to diagnose",
         "reason": "DeadlineReached", "exit_code": 4,
     }  # fmt: skip
-    assert "say --output FILE" in json.loads(bare("get", NOBODY, "--json", code=2).err)["error"]
+    assert "pass --output FILE" in json.loads(bare("get", NOBODY, "--json", code=2).err)["error"]
 
 
 def test_global_options_may_stand_before_or_after_the_command(bare: Cli) -> None:
@@ -295,7 +295,7 @@ def test_moves_replicas_and_a_store_and_back(cli: Cli, file: Path) -> None:
 def test_drain_empties_a_node_and_status_tells(cluster: LocalCluster, cli: Cli, file: Path) -> None:
     group = put(cli, file, "--model", "drains", "--node", "n1")
     cli("pin", "--session", "stays", group)
-    assert "n1 is not empty yet" in cli("drain", "n1", "--wait", "--timeout", "300ms", code=1).err
+    assert "n1 is still draining" in cli("drain", "n1", "--wait", "--timeout", "300ms", code=1).err
     release = [sys.executable, "-m", "pinfold", "--config", str(cluster.config_file), "unpin", "--all", "--session", "stays"]
     with subprocess.Popen(["sh", "-c", 'sleep 3; exec "$@"', "sh", *release], stdout=subprocess.DEVNULL):
         drained = cli("drain", "n1", "--wait", "--set", "client.timeout=2s", "--json")  # each call may take so long, not the wait
@@ -358,7 +358,7 @@ def test_doctor_names_a_node_that_a_client_s_machine_can_t_reach(
 ) -> None:
     monkeypatch.setattr(probe, "why_unreached", lambda endpoint: "timed out")
     found = [line for line in cli("doctor", "--json", code=1).data["findings"] if line["what"] == "node"]
-    assert [line["sentence"].partition(" can't be reached from here at tcp://")[0] for line in found] == ["n1", "n2"]
+    assert [line["sentence"].partition(" is unreachable from this host at tcp://")[0] for line in found] == ["n1", "n2"]
 
 
 @pytest.mark.processes

@@ -74,7 +74,9 @@ def test_what_is_dumped_is_read_back_as_it_was(file: Path) -> None:
 
 @pytest.mark.parametrize("text", ["chat", "=1GiB", "chat=0"])
 def test_what_is_no_quota_is_told_what_one_looks_like(text: str) -> None:
-    assert sentence({"directory.quotas": text}).endswith(f"directory.quotas: {text!r} is no quota, such as chat=200GiB")
+    assert sentence({"directory.quotas": text}).endswith(
+        f"directory.quotas: invalid quota {text!r}: expected TENANT=SIZE, such as chat=200GiB"
+    )
 
 
 def test_sizes_become_slots_and_a_tier_without_room_is_left_out() -> None:
@@ -126,9 +128,9 @@ def test_variables_that_are_not_meant_for_us_are_left_alone() -> None:
         ("window = 1.5", "must be a whole number, not 1.5"),
         ("window = 0", "must be at least 1, not 0"),
         ('wait_joined = "yes"', "must be true or false"),
-        ("near = 3", "must be a text"),
+        ("near = 3", "must be a string"),
         ('degradation = "recomput"', "did you mean 'recompute'?"),
-        ('endpoints = "tcp://127.0.0.1:1"', "must be a list of texts"),
+        ('endpoints = "tcp://127.0.0.1:1"', "must be a list of strings"),
         ('endpoints = ["127.0.0.1:1"]', "must be an endpoint such as tcp://127.0.0.1:7400"),
         ('endpoints = ["tcp://127.0.0.1:99999"]', "must be an endpoint"),
         ("timeout = {}", "not a table"),
@@ -149,10 +151,10 @@ def test_a_value_that_can_not_be_meant_is_refused_with_what_was_expected(file: P
         ({"directory.shard": "2", "directory.shards": "2"}, "directory.shard (2) must be less than directory.shards (2)"),
         ({"node.name": "a/b"}, "node.name must be letters"),
         ({"node.dram": "0", "node.ssd": "0"}, "a node needs a tier"),
-        ({"node.dram": "1KiB"}, "node.dram (1KiB) has no room for the smallest block (4096 bytes)"),
+        ({"node.dram": "1KiB"}, "node.dram (1KiB) is below the minimum of one slot (4096 bytes)"),
         ({"node.grup": "1MiB"}, "unknown key 'node.grup'; did you mean 'node.group'?"),
         ({"stores": "shared"}, "a store is written as name=path"),
-        ({"stores": "a b=/kv"}, "is no name of a store"),
+        ({"stores": "a b=/kv"}, "invalid store name"),
     ],
 )
 def test_settings_that_contradict_each_other_are_refused(flags: dict[str, str | None], expected: str) -> None:
@@ -171,8 +173,8 @@ def test_a_policy_of_ones_own_is_chosen_by_its_name(monkeypatch: pytest.MonkeyPa
 @pytest.mark.parametrize(
     ("wrong", "said"),
     [
-        ({"eviction": "lruu"}, "no policy 'lruu'; there are lru, lfu"),
-        ({"placement": "lru"}, "no policy 'lru'; there are round_robin"),
+        ({"eviction": "lruu"}, "unknown policy 'lruu': choose one of lru, lfu"),
+        ({"placement": "lru"}, "unknown policy 'lru': choose one of round_robin"),
         ({"high": 500}, "0 <= low <= high"),
     ],
 )

@@ -232,10 +232,10 @@ def test_status_and_top_tell_the_hit_rate_and_what_callers_wait_for(
     assert told["hit_rate"] < 1
     assert {"route", "commit", "storage DRAM"} <= {step["step"] for step in told["steps"]}
     assert told["slowest"]["p50_us"] <= told["slowest"]["p99_us"]
-    assert "callers wait for: " in cli("status").out
+    assert "bottleneck: " in cli("status").out
     lately = cli("status", "--during", "100ms", "--json").data["steps"]
     assert sum(step["count"] for step in lately) < sum(step["count"] for step in told["steps"])
-    assert _speed_lines(None, [NodeName("n2")], []) == ["n2 does not answer, though its lease holds"]
+    assert _speed_lines(None, [NodeName("n2")], []) == ["n2 is not responding, but its lease has not expired"]
     looks = [json.loads(line) for line in cli("top", "--json", "--looks", "2", "--interval", "100ms").out.splitlines()]
     assert [len(look["nodes"]) for look in looks] == [3, 3]
     assert "needs a terminal" in cli("top", code=2).err
@@ -291,7 +291,7 @@ def test_a_node_that_dies_is_seen(cluster: LocalCluster, capfd: pytest.CaptureFi
     with Page("127.0.0.1:0", cluster.figures) as page:
         assert get(f"{page.url}/readyz") == (200, "ok\n")
         cluster.kill("n2")
-        assert get(f"{page.url}/livez") == (503, "node/n2 does not answer\n")
+        assert get(f"{page.url}/livez") == (503, "node/n2 is not responding\n")
         assert 'pinfold_up{process="node/n2"} 0.0' in get(f"{page.url}/metrics")[1]
         moves(cluster, lambda: None, "node_lapses_total")
         cluster.restart("n2")

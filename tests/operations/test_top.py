@@ -77,7 +77,7 @@ def test_the_screen_shows_tiers_steps_holds_and_refusals() -> None:
     async def look(app: Top, _pilot: Pilot[Any]) -> None:
         said = str(app.query_one("#now", Label).content)
         assert said.startswith("75.0% hits, 3 reads/s, 1.0 moves/s (1MiB/s)")
-        assert "callers wait for storage SSD at node/n1" in said
+        assert "bottleneck: storage SSD at node/n1" in said
         assert [(row[0], row[2], row[4]) for row in rows(app, "tiers")] == [("n1", "DRAM", "3MiB"), ("", "SSD", "1MiB")]
         assert [row[0] for row in rows(app, "steps")] == ["storage SSD", "route"]
         assert rows(app, "holds") == [["engine-a", "12", "65s"], ["client/b", "1", "900ms"]]

@@ -96,9 +96,9 @@ def test_a_learner_edits_is_told_a_story_repairs_in_another_way_and_is_told_so(t
         assert run.returncode == code, run.stderr
         return run.stdout
 
-    assert "The code is as it was shipped" in learn(0, "", "")
-    assert "Now mend it" in learn(12, lesson.right, lesson.wrong)
-    assert "a repair, as far as this world can tell" in learn(0, "record.writer == who:", "who == record.writer:")
+    assert "The code is unmodified" in learn(0, "", "")
+    assert "Now fix the bug" in learn(12, lesson.right, lesson.wrong)
+    assert "your fix is correct within this configuration" in learn(0, "record.writer == who:", "who == record.writer:")
 
 
 def test_a_lesson_that_is_broken_already_is_not_broken_again(monkeypatch: pytest.MonkeyPatch, capsys: Any) -> None:

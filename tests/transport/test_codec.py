@@ -120,7 +120,7 @@ def test_a_small_payload_travels_in_the_envelope() -> None:
 def test_a_parcel_has_so_many_messages_and_no_more() -> None:
     one = bytes(open_parcel(encode(write(), "client/a")[0])[0])
     assert open_parcel(parcel([one] * 3), limits=SMALL) == [one] * 3
-    with pytest.raises(Oversize, match="parcel_messages_max, 3"):
+    with pytest.raises(Oversize, match=r"parcel_messages_max \(3\)"):
         open_parcel(parcel([one] * 4), limits=SMALL)
 
 

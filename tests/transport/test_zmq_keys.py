@@ -81,7 +81,7 @@ def test_a_stranger_is_turned_away_counted_and_leaves_nothing(cluster: Cluster, 
 def test_who_has_no_key_can_say_nothing(cluster: Cluster, wires: Callable[..., Any]) -> None:
     server, client = cluster.server, wires(ClientWire, "client/x")
     client.send(server.address, stat())
-    assert "its address has a key" in client.take_problems()[0].detail
+    assert "requires authentication" in client.take_problems()[0].detail
     with ExitStack() as stack:
         dealer = stack.enter_context(zmq.Context()).socket(zmq.DEALER)
         stack.callback(dealer.close, 0)
@@ -98,7 +98,7 @@ def test_who_has_a_key_says_nothing_to_a_server_without(wires: Callable[..., Any
     server, key = wires(ServerWire), new_key()
     client = wires(ClientWire, key.name("client/a"), key=key)
     client.send(server.address, stat())
-    assert "its address has none" in client.take_problems()[0].detail
+    assert "has no server key" in client.take_problems()[0].detail
     assert [event.peer for event in client.unreachable()] == [server.address]
 
 

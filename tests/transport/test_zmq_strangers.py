@@ -191,7 +191,7 @@ def run_script(script: str) -> str:
 
 @pytest.mark.processes
 def test_a_server_without_a_descriptor_for_the_next_connection_says_so() -> None:
-    assert run_script(NO_DESCRIPTORS) == "CannotConnect nobody else can connect to this server: Too many open files\n"
+    assert run_script(NO_DESCRIPTORS) == "CannotConnect this server cannot accept more connections: Too many open files\n"
 
 
 MANY_LINKS = """

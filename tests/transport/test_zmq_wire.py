@@ -334,7 +334,7 @@ def test_addresses_that_cannot_be_served_are_refused_with_a_sentence(server: Ser
     for bind in ("tcp://127.0.0.1", "nonsense", "tcp://256.1.1.1:0", "ipc:///nowhere/at/all", "inproc://x"):
         with pytest.raises(CannotBind):
             ServerWire(bind)
-    with pytest.raises(CannotBind, match="give the one that peers shall use"):
+    with pytest.raises(CannotBind, match="pass --advertise"):
         ServerWire("tcp://0.0.0.0:0")
     for identity in ("", "tcp://127.0.0.1:1"):
         with pytest.raises(MisuseError):

@@ -180,13 +180,13 @@ def test_nothing_is_written_where_nothing_was_found(tmp_path: Path, capsys: pyte
     [
         (["--world", "moev"], "there is no world 'moev'; did you mean 'move'?"),
         (["--world", "zzzz"], "there is no world 'zzzz'; "),
-        (["--world", "move", "--mutant", "two_owner"], "there is no mutant 'two_owner'; did you mean 'two_owners'?"),
-        (["--world", "move", "--mutant", "zzzz"], "there is no mutant 'zzzz'; "),
+        (["--world", "move", "--mutant", "two_owner"], "unknown mutant 'two_owner'; did you mean 'two_owners'?"),
+        (["--world", "move", "--mutant", "zzzz"], "unknown mutant 'zzzz'; "),
         (["--world", "move", "--max-states", "-1"], "-1 is not in the range"),
         (["--world", "move", "--jobs", "0"], "0 is not in the range"),
-        (["--world", "move", "--all"], "say --world, or --all; not both"),
-        (["--deep"], "--deep goes with --all"),
-        ([], "name a --world, or say --all"),
+        (["--world", "move", "--all"], "pass --world or --all, not both"),
+        (["--deep"], "--deep requires --all"),
+        ([], "pass --world NAME or --all"),
         (["--world", "held_group", "--mutant", "evicts_ignore_pins", "--itf", "/dev/null/x"], "/dev/null/x can't be written: "),
     ],
 )

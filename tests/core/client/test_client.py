@@ -174,7 +174,7 @@ def test_an_answer_for_another_group_is_a_conflict_and_the_session_is_given_up()
     s.open()
     command = s.body(c.Ref)
     s.answer(command, referred(command, GroupId(b"other" + b"." * 11)))
-    conflict = Refusal("SequenceConflict", "number 1 was used for another command")
+    conflict = Refusal("SequenceConflict", "sequence number 1 was used for another command")
     assert [s.replies[call] for call in "xy"] == [Failed(conflict, definite=False)] * 2
     assert s.take(c.CloseSession).session == command.session
     s.call("z", Do(c.Ref(G)))

@@ -1,0 +1,23 @@
+"""Read the docstrings of class fields, which Python does not keep at run time."""
+
+from __future__ import annotations
+
+import ast
+import inspect
+from functools import cache
+from itertools import pairwise
+
+
+@cache
+def field_docs(kind: type) -> dict[str, str]:
+    """Return the docstring of each field or enum member that has one, as a single line. Empty if the source is unavailable."""
+    try:
+        (definition,) = ast.parse(inspect.getsource(kind)).body
+    except OSError:
+        return {}
+    found = {}
+    for pair in pairwise(ast.iter_child_nodes(definition)):
+        match pair:
+            case ast.AnnAssign(ast.Name(name)) | ast.Assign([ast.Name(name)]), ast.Expr(ast.Constant(str(text))):
+                found[name] = " ".join(text.split())
+    return found
