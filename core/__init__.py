@@ -1,11 +1,9 @@
-"""The protocol, and nothing else.
+"""The protocol, as three deterministic, I/O-free state machines: `directory`, `node` and `client`.
 
-General layout: the vocabulary comes first. `ids` has identities and the small closed sets of words;
-`commands`, `requests`, `orders`, `reports` and `answers` are what travels; `events` lists all that a
-machine can be told, and `effects` all that it can ask for. `errors` names every refusal. The records are in
-`state`, and the legal moves of a group are one `table` of data. Each machine, `directory`, `node` and
-`client`, has one door, `step(event, now) -> Ready`, and is deterministic: time, ids and randomness come in
-as arguments, and nothing here opens a file, a socket or a thread. `driver` runs a `Ready`, in order, over
-ports that are handed in; `invariants` says what is true after every step. Imports: a few modules of the
-standard library, attrs, and this package, which the tests enforce.
+Each is driven by `step(event, now) -> Ready`. Time, IDs and randomness are inputs, and nothing here opens a file, socket or
+thread. `driver` executes a `Ready` on injected ports. The package imports only attrs and part of the standard library.
+
+`ids` defines identifiers and enums. `commands`, `requests`, `orders`, `reports` and `answers` define the messages, `events` the
+inputs, `effects` the outputs and `errors` the refusals. `directory.table` is the transition table of a group, and `invariants`
+lists what holds after every step.
 """

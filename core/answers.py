@@ -1,7 +1,7 @@
-"""What the directory tells a client. Every answer carries the revision at which it was true, so that a history can be checked.
+"""Responses from the directory to clients. Each carries the revision at which it was true, so that histories can be checked.
 
-`Answered` ends a numbered command and is replayed on repetition, byte for byte; `Told` ends a query or session call.
-A refusal is the answer `Refused`.
+`Answered` completes a command and is replayed unchanged for a duplicate. `Told` completes a query or session call. Either may
+contain `Refused`.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from .reports import TierFill
 
 @define
 class Route:
-    """Where one readable copy is. A hint: `node` answers `StaleCopy` if it no longer has it. `address` "" is a store."""
+    """The location of a readable copy. If it is stale, `node` responds `StaleCopy`. An empty `address` means a shared store."""
 
     group: GroupId
     copy: CopyId
@@ -32,7 +32,7 @@ class Route:
 
 @define
 class Created:
-    """You are the writer of `copy` at `node`; `hold` is your PIN on it, if you wanted one."""
+    """The caller is the writer of `copy` on `node`. `hold` is its pin, if one was requested."""
 
     group: GroupId
     copy: CopyId
@@ -45,7 +45,7 @@ class Created:
 
 @define
 class Joined:
-    """Somebody else is writing (or bringing) it as `copy`; `Await` it or go on without."""
+    """The group is already being written or loaded as `copy`. Use `Await` to wait for it."""
 
     group: GroupId
     copy: CopyId
@@ -54,7 +54,7 @@ class Joined:
 
 @define
 class Exists:
-    """It is there already; `hold` is your PIN on the copy of `route`, if you wanted one."""
+    """The group already exists. `hold` is the caller's pin on the copy of `route`, if one was requested."""
 
     group: GroupId
     route: Route
@@ -72,8 +72,8 @@ class Pinned:
 
 @define
 class PrefixPinned:
-    """`routes[i]` is pinned by `holds[i]`; the ids count up from `hold`, and `Unpin(hold, len(routes))` ends them all. A prefix
-    stops before the first group that could not be pinned; else `others` are those, each with the reason."""
+    """`routes[i]` is pinned by `holds[i]`. The IDs count up from `hold`, and `Unpin(hold, len(routes))` releases them all. A
+    prefix stops at the first group that cannot be pinned. Without `prefix`, `others` lists those groups and the reasons."""
 
     routes: tuple[Route, ...]
     hold: HoldId
@@ -102,7 +102,7 @@ class Released:
 
 @define
 class MoveAccepted:
-    """`move` is the move id. `done` when nothing had to be copied (a replica or retiring copy at the target took over)."""
+    """A migration was accepted with ID `move`. `done` is true if an existing copy at the target took over without a transfer."""
 
     group: GroupId
     move: CopyId
@@ -135,7 +135,7 @@ class ReplicaDropped:
 
 @define
 class EvictAccepted:
-    """`waiting` when holds defer it."""
+    """An eviction was accepted. `waiting` is true if holds defer it."""
 
     group: GroupId
     waiting: bool
@@ -159,7 +159,7 @@ class DrainAccepted:
 
 @define
 class PurgeAccepted:
-    """`purge` names it for an `Await`."""
+    """A purge was accepted. Pass `purge` to `await_purged` or `Await`."""
 
     purge: str
     revision: int
@@ -167,7 +167,7 @@ class PurgeAccepted:
 
 @define
 class CommandCancelled:
-    """The number was still free; now nothing will ever happen under it."""
+    """The command had not been applied, and now never will be."""
 
     revision: int
 
@@ -193,7 +193,7 @@ class BatchAnswer:
 
 @define
 class Answered:
-    """The answer to number `sequence`. Refusals at the door (`Early`, `WindowFull`, `Overloaded`) leave the number unused."""
+    """The response to command `sequence`. Admission refusals (`Early`, `WindowFull`, `Overloaded`) leave the number unused."""
 
     shard: int
     term: int
@@ -207,7 +207,7 @@ class Answered:
 
 @define
 class SessionOpened:
-    """Its first command has number 1. `holds`: what its name has already, at most `DirectoryConfig.holds_told_max`."""
+    """A new session, with sequence numbers from 1. `holds` lists its name's existing holds, up to `directory.holds_told_max`."""
 
     session: SessionId
     lease_ms: int
@@ -216,7 +216,7 @@ class SessionOpened:
 
 @define
 class SessionTaken:
-    """The name has sessions, of which `session` is the newest. To end them, open again with that in `over`."""
+    """The name already has sessions, the newest being `session`. To replace them, open again with that ID in `over`."""
 
     session: SessionId
 
@@ -237,7 +237,7 @@ class SessionClosed:
 
 @define
 class Missing:
-    """A group that can't be read. `state`: `State`, or -1 when there is no record; `reason`: why there is no copy."""
+    """A group that is not readable. `state` is its `State`, or -1 if it is unknown. `reason` explains why it has no copy."""
 
     group: GroupId
     state: int
@@ -246,7 +246,7 @@ class Missing:
 
 @define
 class Located:
-    """Routes of the run, and the group that ended it; or of each group asked for: those that are readable, and the others."""
+    """Routes of the readable prefix and the group that ended it; without `prefix`, all readable and all missing groups."""
 
     routes: tuple[Route, ...]
     missing: tuple[Missing, ...]
@@ -286,7 +286,7 @@ class HoldLine:
 
 @define
 class Described:
-    """The record as people and tools see it. `move` NO_COPY: none."""
+    """A group's metadata, copies and holds. `move` is NO_COPY unless it is migrating."""
 
     spec: Spec
     state: State
@@ -324,7 +324,7 @@ class GroupLine:
 
 @define
 class Listed:
-    """One page; pass `last` as `after` for the next, while there is `more`. A page may be empty: it looks at so many groups."""
+    """One page of groups, possibly empty. While `more` is true, pass `last` as `after` to get the next page."""
 
     groups: tuple[GroupLine, ...]
     more: bool
@@ -350,7 +350,7 @@ class NodeLine:
 
 @define
 class Holder:
-    """Who holds something for long: a session's name, or else its client."""
+    """The owner of long-lived holds: a session name, or the client of an unnamed session."""
 
     owner: str
     holds: int
@@ -359,8 +359,8 @@ class Holder:
 
 @define
 class StatusReport:
-    """`counters` are (name, value) pairs in name order: applied, refused by reason, moves, evictions, ... Those with a slash are
-    times (`loops/figures.py`)."""
+    """Cluster status. `counters` are (name, value) pairs sorted by name, such as applied commands, refusals and evictions. Names
+    with a slash are latency histograms (`loops/figures.py`)."""
 
     nodes: tuple[NodeLine, ...]
     sessions: int
@@ -370,16 +370,16 @@ class StatusReport:
     store_id: str
     counters: tuple[tuple[str, int], ...]
     trouble: str = ""
-    """Why the metadata store takes no changes now; "" while it does."""
+    """Why the metadata store is not writable, or "" if it is."""
     medium: str = ""
-    """What has the metadata, as the store says; "" where nobody does."""
+    """The metadata backend, or "" if unknown."""
     holders: tuple[Holder, ...] = ()
-    """Those with the oldest holds, the oldest first."""
+    """The owners of the oldest holds, oldest first."""
 
 
 @define
 class Explained:
-    """`refusal` None: the command would be accepted now. `steps` are sentences: each check in order, and what it says."""
+    """The result of a dry run. `refusal` is None if the command would be accepted. `steps` describes each check in order."""
 
     refusal: Refusal | None
     steps: tuple[str, ...]
@@ -393,7 +393,7 @@ QueryAnswer = (
 
 @define
 class Told:
-    """The answer to the query or session call with `token`, true at `(term, revision)`."""
+    """The response to the query or session call with `token`, valid at `(term, revision)`."""
 
     shard: int
     term: int

@@ -1,8 +1,8 @@
-"""What a client asks of the directory.
+"""Requests from clients to the directory.
 
-Three kinds. **Commands** change facts and travel in a numbered `Command`, exactly once and in order per session (rule 1).
-**Session calls** open, renew and close the lease that numbers belong to; each is idempotent by its token.
-**Queries** change nothing; they carry a token that comes back with the answer, and may be repeated freely.
+**Commands** change state. Each is sent in a numbered `Command` and applied exactly once, in order per session (rule 1).
+**Session calls** open, renew and close a session's lease. Their token makes them idempotent.
+**Queries** change nothing and can be retried freely. Their token is returned with the response.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from .ids import NO_COPY, Cause, CopyId, GroupId, HoldId, Key, MovePolicy, NodeN
 
 @define
 class Spec:
-    """All that is fixed about a group at `Create`. `sizes` in bytes per block, `block_ids` in prefix order.
+    """The immutable description of a group. `sizes` are bytes per block, and `block_ids` are in prefix order.
 
-    `parent` is advisory (eviction prefers leaves); `recompute_cost` and `priority` weigh in policies only. `checksum` names the
-    algorithm of the blocks' checksums.
+    `parent` is advisory (eviction prefers leaves). `recompute_cost` and `priority` affect only eviction policies. `checksum`
+    names the block checksum algorithm.
     """
 
     group: GroupId
@@ -38,7 +38,7 @@ class Spec:
 
     @property
     def slots(self) -> int:
-        """What it takes of a tier's room."""
+        """The number of slots that the group occupies in a tier."""
         return slots_of(self.sizes)
 
 
@@ -47,12 +47,12 @@ class Spec:
 
 @define
 class Create:
-    """Reserve room for a new copy and become its only writer. Answers `Created`, `Joined` or `Exists`.
+    """Reserve capacity for a new copy and become its only writer. Returns `Created`, `Joined` or `Exists`.
 
-    `node` and `tier` are wishes; "" lets placement choose. `write_ms` is the time the writing may take. `pin` false: without a
-    PIN on the copy. With a `promise` the caller is told, as by an `Await` under this token, when the copy is readable or over.
-    `avoid`: a node that the caller could not write to. Another one is chosen, if it has room, and what this session is writing of
-    the group there is over.
+    `node` and `tier` are preferences; an empty `node` leaves it to the placement policy. `write_ms` is the write timeout, and
+    `pin` also pins the copy. With a `promise` token, the caller is notified as by `Await` when the write completes or fails.
+    `avoid` names a node that the caller could not write to: another with free capacity is chosen, and this session's write of the
+    group on that node is aborted.
     """
 
     spec: Spec
@@ -67,9 +67,9 @@ class Create:
 
 @define
 class Pin:
-    """Keep a copy in the record (not the right to touch bytes: that is a guard). `copy` NO_COPY: any readable one.
+    """Keep a copy on record (a guard, not a pin, protects access to its memory). `copy` NO_COPY selects any readable copy.
 
-    `near` names the node the caller would rather read from. Answers `Pinned`.
+    `near` is the preferred node to read from. Returns `Pinned`.
     """
 
     group: GroupId
@@ -81,8 +81,8 @@ class Pin:
 
 @define
 class PinPrefix:
-    """Pin the longest run of readable groups from the front, in one commit; without `prefix`, each that can be pinned. Answers
-    `PrefixPinned` (perhaps empty)."""
+    """Pin the longest readable prefix in one commit, or without `prefix` every group that can be pinned. Returns `PrefixPinned`,
+    which may be empty."""
 
     groups: tuple[GroupId, ...]
     request: str = ""
@@ -92,7 +92,7 @@ class PinPrefix:
 
 @define
 class Unpin:
-    """End a PIN, or so many `parts` of what a `PinPrefix` has pinned, from `hold` on. Answers `Released`."""
+    """Release a pin, or `parts` consecutive pins of a `PinPrefix` starting at `hold`. Returns `Released`."""
 
     hold: HoldId
     parts: int = 1
@@ -100,7 +100,7 @@ class Unpin:
 
 @define
 class Ref:
-    """Hold a group: no evict, but moves are fine. Answers `Referred`."""
+    """Protect a group from eviction while allowing migration. Returns `Referred`."""
 
     group: GroupId
     request: str = ""
@@ -108,16 +108,16 @@ class Ref:
 
 @define
 class Unref:
-    """End a REF. Answers `Released`."""
+    """Release a ref. Returns `Released`."""
 
     hold: HoldId
 
 
 @define
 class Move:
-    """Make `target` (a node, or a store) hold the authoritative copy. Answers `MoveAccepted`; `Await` tells the end.
+    """Migrate the authoritative copy to `target`, a node or shared store. Returns `MoveAccepted`; `Await` reports completion.
 
-    `expected_epoch` 0 means any. `deadline_ms` 0 means the configured one.
+    An `expected_epoch` of 0 matches any epoch. A `deadline_ms` of 0 uses the configured deadline.
     """
 
     group: GroupId
@@ -130,7 +130,7 @@ class Move:
 
 @define
 class CancelMove:
-    """End a live move; the source stays authoritative. `move` is the move id (the target's copy id). Answers `MoveCancelled`."""
+    """Cancel migration `move` (the target's copy ID). The source stays authoritative. Returns `MoveCancelled`."""
 
     group: GroupId
     move: CopyId
@@ -138,7 +138,7 @@ class CancelMove:
 
 @define
 class Replicate:
-    """Make a read replica at `target`; "": at a node that the directory chooses. Answers `ReplicaAccepted`."""
+    """Create a read replica on `target`, or if empty on a node that the directory chooses. Returns `ReplicaAccepted`."""
 
     group: GroupId
     target: NodeName
@@ -147,7 +147,7 @@ class Replicate:
 
 @define
 class DropReplica:
-    """Give a replica up; it retires when its holds end. Answers `ReplicaDropped`."""
+    """Delete a replica once its holds are released. Returns `ReplicaDropped`."""
 
     group: GroupId
     copy: CopyId
@@ -155,7 +155,7 @@ class DropReplica:
 
 @define
 class Evict:
-    """Give the group up. With `wait`, a write or holds defer it, and new holds are refused `Leaving`. Answers `EvictAccepted`."""
+    """Evict a group. With `wait`, a write or holds defer it, and new holds are refused `Leaving`. Returns `EvictAccepted`."""
 
     group: GroupId
     expected_epoch: int = 0
@@ -164,14 +164,14 @@ class Evict:
 
 @define
 class ReleaseRequest:
-    """End all of this session's holds that were taken for `request`. Answers `RequestReleased`."""
+    """Release all holds that this session took for `request`. Returns `RequestReleased`."""
 
     request: str
 
 
 @define
 class Drain:
-    """Empty a node (`on`), or take it into placement again. Answers `DrainAccepted`."""
+    """Move all groups off a node (`on`), or return it to service. Returns `DrainAccepted`."""
 
     node: NodeName
     on: bool = True
@@ -179,8 +179,8 @@ class Drain:
 
 @define
 class Purge:
-    """Evict all groups of `tenant`, or of one `model` of it. What is written or held goes as soon as that ends, and what lies on
-    a node that is away when it is back. Until all are given up, new ones are refused `Leaving`. Answers `PurgeAccepted`."""
+    """Evict all groups of `tenant`, or of its `model`. Groups that are held, being written or on an unreachable node are deleted
+    when that ends. New groups are refused `Leaving` until all are marked for eviction. Returns `PurgeAccepted`."""
 
     tenant: str
     model: str = ""
@@ -188,7 +188,7 @@ class Purge:
 
 @define
 class Cancel:
-    """Sent under a number already used for another command: tells what happened, or makes sure that nothing will."""
+    """Sent with another command's sequence number: returns that command's result, or ensures that it is never applied."""
 
 
 Body = (
@@ -212,14 +212,14 @@ Body = (
 
 @define
 class Batch:
-    """Up to `DirectoryConfig.batch_items` commands under one number: one commit, one answer per item, applied in order."""
+    """Up to `directory.batch_items` commands with one sequence number and one commit, applied in order with one result each."""
 
     items: tuple[Body, ...]
 
 
 @define
 class Command:
-    """`body` as number `sequence` of `session`; `low` is the lowest number without an answer (rule 1). `trace` is for people."""
+    """Command `sequence` of `session`. `low` is the lowest unanswered sequence number (rule 1). `trace` is for diagnostics."""
 
     client: Peer
     session: SessionId
@@ -234,10 +234,10 @@ class Command:
 
 @define
 class OpenSession:
-    """Open a session with a lease of `lease_ms`. The same token of a client gives the same one.
+    """Open a session with a lease of `lease_ms`. Repeating a client's token returns the same session.
 
-    Sessions of one `name` have their holds in common. Those up to `over` end; with `join` they go on. Answers `SessionOpened`, or
-    `SessionTaken` if there is a newer one.
+    Sessions with the same `name` share their holds. Those with IDs up to `over` are closed, unless `join` is set. Returns
+    `SessionOpened`, or `SessionTaken` if a newer session has the name.
     """
 
     client: Peer
@@ -257,7 +257,7 @@ class KeepAlive:
 
 @define
 class CloseSession:
-    """End a session and the holds that it took, or `everything` that its name has."""
+    """Close a session and release its holds, or with `everything` all holds of its name."""
 
     client: Peer
     token: str
@@ -270,9 +270,9 @@ class CloseSession:
 
 @define
 class Locate:
-    """Where can these groups be read? With `prefix`, the longest readable run from the front. A hint. Answers `Located`.
+    """Look up the routes of groups; with `prefix`, only of the longest readable prefix. Returns `Located`.
 
-    `touch` false leaves the access data alone (for tools that only look).
+    If `touch` is false, the lookup does not count as an access.
     """
 
     client: Peer
@@ -285,10 +285,10 @@ class Locate:
 
 @define
 class Await:
-    """Tell when something has ended, or that `timeout_ms` passed. Answers `Awaited`.
+    """Wait for a condition, up to `timeout_ms`. Returns `Awaited`.
 
-    `want`: `"readable"` (the group; or `copy`, if it is named), `"settled"` (no live move with id `copy`), `"gone"` (the group's
-    record has ended), `"drained"` (the node named in `node`), `"purged"` (the purge named in `node`: its last byte has gone).
+    `want` is `"readable"` (the group, or `copy` if given), `"settled"` (migration `copy` has ended), `"gone"` (the group's record
+    is deleted), `"drained"` (`node` is empty) or `"purged"` (the purge named in `node` has deleted all its data).
     """
 
     client: Peer
@@ -302,7 +302,7 @@ class Await:
 
 @define
 class Describe:
-    """The record of one group, its holds included. Answers `Described`."""
+    """Query one group's metadata and holds. Returns `Described`."""
 
     client: Peer
     token: str
@@ -311,9 +311,9 @@ class Describe:
 
 @define
 class ListGroups:
-    """A page of groups after `after` in id order; filters are exact, "" passes all. Answers `Listed`.
+    """List a page of groups after `after`, in ID order. Filters match exactly, and "" matches all. Returns `Listed`.
 
-    `block` and `request` go through the directory's indexes.
+    The `block` and `request` filters use indexes.
     """
 
     client: Peer
@@ -329,7 +329,7 @@ class ListGroups:
 
 @define
 class Status:
-    """Nodes, sessions, fill, counters. Answers `StatusReport`."""
+    """Query nodes, sessions, capacity usage and counters. Returns `StatusReport`."""
 
     client: Peer
     token: str
@@ -337,7 +337,7 @@ class Status:
 
 @define
 class Explain:
-    """Would this command be refused now, and by which check, row and holder? Changes nothing. Answers `Explained`."""
+    """Dry-run a command to find the check, transition and holder that would refuse it. Returns `Explained`."""
 
     client: Peer
     token: str

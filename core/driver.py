@@ -1,11 +1,11 @@
-"""The one driver: runs a machine's `Ready` in order over ports that are handed in. Pure: no clock, thread or socket of its own.
+"""The driver executes a state machine's effects in order on injected ports. It has no clock, thread or socket.
 
     driver = Driver(machine, store=store, wire=wire, bytework=tiers)
-    driver.handle(event, now)      # step; outputs are held back
-    driver.flush()                 # one commit for all steps since the last flush, then their outputs in step order
+    driver.handle(event, now)      # step; outputs are buffered
+    driver.flush()                 # one commit for all buffered steps, then their outputs in order
 
-`handle` may be called many times before `flush`: that is group commit (rule 10). If a commit's outcome is unknown, or it fails
-`COMMIT_TRIES` times, the term ends: `TermEnded` is raised, nothing has left, and a new machine starts from the store.
+Calling `handle` several times before `flush` gives group commit (rule 10). If a commit's outcome is unknown, or it fails
+`COMMIT_TRIES` times, `TermEnded` is raised and no output is sent. Start a new state machine from the metadata store.
 """
 
 from __future__ import annotations
@@ -19,18 +19,18 @@ from .errors import PinfoldError, WorldError
 
 
 class Outcome(IntEnum):
-    """What became of a commit."""
+    """The outcome of a commit."""
 
     DONE = 0
     """Atomic and durable."""
     NOT_DONE = 1
-    """Surely nothing of it happened; the same writes may be tried again."""
+    """Definitely not applied. The same writes can be retried."""
     UNKNOWN = 2
-    """Nobody can tell (a failed fsync, a time-out)."""
+    """Possibly applied, as after a failed fsync or a timeout."""
 
 
 class Store(Protocol):
-    """Durable record writes. `load` gives back exactly what was committed."""
+    """The metadata store port. `load` returns exactly what was committed."""
 
     def commit(self, writes: Sequence[Write]) -> Outcome: ...
 
@@ -38,19 +38,19 @@ class Store(Protocol):
 
 
 class Wire(Protocol):
-    """Takes one message for one peer. May lose it; never blocks, never raises for an unreachable peer."""
+    """The transport port. It may lose messages, but never blocks and never raises for an unreachable peer."""
 
     def send(self, target: str, message: Any) -> None: ...
 
 
 class ByteWork(Protocol):
-    """Takes byte work; completions come back as events through whoever owns the loop."""
+    """The storage I/O port. The event loop delivers completions as events."""
 
     def submit(self, work: Transfer) -> None: ...
 
 
 class Replies(Protocol):
-    """Takes answers for local callers."""
+    """The port for responses to local callers."""
 
     def reply(self, target: str, message: Any) -> None: ...
 
@@ -60,8 +60,8 @@ class Machine(Protocol):
 
 
 class TermEnded(PinfoldError):
-    """Raised when a commit's outcome is unknown, or it failed for good: this machine must stop; start anew from the store.
-    `definite`: the commit surely did not happen."""
+    """A commit failed repeatedly or its outcome is unknown, so the state machine must be restarted from the metadata store.
+    `definite` is true if the commit was certainly not applied."""
 
     exit_code = 3
 
@@ -71,10 +71,10 @@ class TermEnded(PinfoldError):
 
 
 class Driver:
-    """See the module. `replies` defaults to the wire: a directory's and a node's callers are peers."""
+    """Runs one state machine. `replies` defaults to the transport, because the callers of a directory or node are peers."""
 
     COMMIT_TRIES = 3
-    """How often writes that surely did not happen are tried again before the term ends."""
+    """Attempts of a commit that was definitely not applied, before the term ends."""
 
     def __init__(
         self, machine: Machine, *, store: Store | None = None, wire: Wire, bytework: ByteWork | None = None,
@@ -89,13 +89,13 @@ class Driver:
         self._held: list[Ready] = []
 
     def handle(self, event: Any, now: int) -> Ready:
-        """Step the machine; hold its outputs back until `flush`. Returns the `Ready` for those who want to look."""
+        """Step the state machine and buffer its outputs until `flush`. Returns the `Ready` for inspection."""
         ready = self.machine.step(event, now)
         self.hold(ready)
         return ready
 
     def hold(self, ready: Ready) -> None:
-        """Queue a `Ready` that was made outside `step` (a machine's first words after a restart)."""
+        """Buffer a `Ready` that was produced outside `step`, such as at startup."""
         self.alarm = ready.alarm
         if ready.persist or ready.send or ready.transfer or ready.reply:
             self._held.append(ready)
@@ -106,7 +106,7 @@ class Driver:
         return len(self._held)
 
     def flush(self) -> None:
-        """Commit everything held, then let outputs leave in step order. Raises `TermEnded`."""
+        """Commit all buffered writes, then emit the outputs in step order. Raises `TermEnded`."""
         held, self._held = self._held, []
         if not held:
             return
@@ -118,7 +118,7 @@ class Driver:
         if not writes:
             return
         if self._store is None:
-            raise WorldError("this machine persists records but was given no store")
+            raise WorldError("this state machine persists records but was given no store")
         outcome = Outcome.NOT_DONE
         tries = 0
         while outcome is Outcome.NOT_DONE and tries < self.COMMIT_TRIES:
@@ -127,14 +127,14 @@ class Driver:
         if outcome is Outcome.DONE:
             return
         definite = outcome is Outcome.NOT_DONE
-        raise TermEnded(f"a commit of {len(writes)} writes ended {outcome.name}; this term is over", definite=definite)
+        raise TermEnded(f"a commit of {len(writes)} writes ended {outcome.name}; the term has ended", definite=definite)
 
     def _run(self, send: Iterable[Send], transfer: Iterable[Transfer], reply: Iterable[Reply]) -> None:
         for message in send:
             self._wire.send(message.target, message.message)
         for work in transfer:
             if self._bytework is None:
-                raise WorldError("this machine asks for byte work but was given no tiers")
+                raise WorldError("this state machine requests storage I/O but was given no tiers")
             self._bytework.submit(work)
         for answer in reply:
             if self._replies is None:

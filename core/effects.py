@@ -1,8 +1,7 @@
-"""Effects: everything a machine can ask of the world, and `Ready`, which fixes their order.
+"""Effects: the outputs of the state machines, and `Ready`, which defines their order.
 
-A machine's one door is `step(event, now) -> Ready`; `now` is the caller's monotonic clock in milliseconds. The driver of
-`core/driver.py` runs a `Ready` field by field, top to bottom. Each byte-work effect carries a `job` number that its completion
-(`core/events.py`) brings back.
+`step(event, now)` returns a `Ready`, which `core/driver.py` executes field by field, top to bottom. Each storage I/O effect
+carries a `job` number that is returned in its completion event (`core/events.py`).
 """
 
 from __future__ import annotations
@@ -63,8 +62,8 @@ class StoreBlocks:
 
 @define
 class VerifyInstance:
-    """Read every block back, compute the manifest hash of what is there, and (file tiers) publish it durably if it equals
-    `manifest`. Ends in `InstanceVerified`, or `WorkFailed` (CORRUPT when it differs)."""
+    """Reread every block and compute the manifest hash. File tiers publish the instance durably if it equals `manifest`. Ends in
+    `InstanceVerified`, or `WorkFailed` (CORRUPT on a mismatch)."""
 
     job: int
     instance: Instance
@@ -96,7 +95,7 @@ class CloneInstance:
 
 @define
 class ReleaseInstance:
-    """Let the bytes go; nothing may read or write them any more. An instance that is not there is released already. Ends in
+    """Delete an instance, which must have no remaining readers or writers. Releasing a missing instance succeeds. Ends in
     `InstanceReleased` or `WorkFailed`."""
 
     job: int
@@ -105,7 +104,7 @@ class ReleaseInstance:
 
 @define
 class ListStore:
-    """List the objects of a remote store; look for those of `sought` by name too, and read what they say of themselves. Ends in
+    """List the objects of a shared store. Those in `sought` are also looked up by name, and their headers are read. Ends in
     `StoreListed` or `WorkFailed`."""
 
     job: int
@@ -129,7 +128,7 @@ class Send:
 
 @define
 class Reply:
-    """The answer to a caller. For the client machine `target` is the call's id, elsewhere a peer."""
+    """A response. `target` is the call ID for the client state machine, and otherwise a peer."""
 
     target: Peer
     message: Any
@@ -137,22 +136,22 @@ class Reply:
 
 @define
 class Ready:
-    """What a step asks for, in execution order."""
+    """The effects of one step, in execution order."""
 
     persist: tuple[Write, ...] = ()
-    """Durable, atomically, BEFORE anything below leaves, and after the persists of all earlier steps (DUR-1)."""
+    """Writes to commit atomically and durably, after those of earlier steps and before any effect below (DUR-1)."""
 
     send: tuple[Send, ...] = ()
-    """Messages to other machines, in this order. They may be lost; nothing rests on their arrival."""
+    """Messages to other state machines, in order. Safety does not depend on their delivery."""
 
     transfer: tuple[Transfer, ...] = ()
-    """Byte work. What it rests on is durable and ordered before it (MOVE-2)."""
+    """Storage I/O. The state that it depends on is already durable (MOVE-2)."""
 
     reply: tuple[Reply, ...] = ()
-    """Answers. They tell of durable facts only (LIN-1)."""
+    """Responses, which report only durable state (LIN-1)."""
 
     alarm: int | None = None
-    """The next instant (ms, the caller's clock) at which the machine wants a `Tick`. A level: it replaces the earlier one."""
+    """When the next `Tick` is needed (the caller's clock, in ms). Replaces any earlier alarm."""
 
 
 NOTHING: Final = Ready()

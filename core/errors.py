@@ -1,13 +1,13 @@
-"""Every way of saying no.
+"""Exceptions and refusals.
 
     PinfoldError
-    |-- RefusalError   the caller's: a check said no; nothing changed           carries a `Refusal`
-    |-- PeerError      a broken or foreign message; the sender's fault
-    |-- WorldError     disk full, device lost, store damaged, peer unreachable
-    `-- InvariantViolation   ours. Never caught: it carries the group's story.
+    |-- RefusalError         a call was refused; carries a `Refusal`
+    |-- PeerError            a peer sent an invalid message
+    |-- WorldError           disk full, device lost, store damaged, peer unreachable
+    `-- InvariantViolation   a bug in pinfold; carries the group's history
 
-A `Refusal` is the value that travels: machines never raise one, they answer it. `REFUSALS` is the closed list of
-reasons, with what the caller may do next and the command line's exit code for it.
+State machines return a `Refusal` as a value and never raise it. `REFUSALS` lists every reason with its retry rule and
+command-line exit code.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from attrs import define
 
 
 class Retry(IntEnum):
-    """What may be sent again after a refusal."""
+    """Whether a refused request can be retried: never, with the same sequence number, or later as a new request."""
 
     NEVER = 0
     SAME_ID = 1
@@ -28,7 +28,7 @@ class Retry(IntEnum):
 
 @define(frozen=True)
 class ReasonInfo:
-    """One reason's contract: did it surely not happen, what may be retried, exit code, and the sentence for people."""
+    """The contract of a refusal reason: whether the call certainly had no effect, retry rule, exit code and description."""
 
     definite: bool
     retry: Retry
@@ -99,14 +99,14 @@ REFUSALS: Final[dict[str, ReasonInfo]] = {
 }
 
 DOOR: Final = frozenset({"Early", "WindowFull", "Overloaded"})
-"""These use up no number: the same one is repeated. So no command that was applied may be refused so."""
+"""Admission refusals. They do not consume the sequence number, so an applied command must never get one."""
 
 FOREIGN: Final = ReasonInfo(False, _N, 1, "a reason that this version does not know")
 
 
 @define
 class Refusal:
-    """One refusal. `check` is what said no, `row` the table row (`STATE/event`), `holder` the hold, guard or move in the way."""
+    """Why a call failed. `check` is the failed check, `row` the transition, and `holder` the blocking hold, guard or move."""
 
     reason: str
     detail: str = ""
@@ -117,7 +117,7 @@ class Refusal:
 
     @property
     def info(self) -> ReasonInfo:
-        """The reason's contract. A word from a peer that is not on our list promises nothing."""
+        """The contract of this reason. An unknown reason from a newer peer guarantees nothing."""
         return REFUSALS.get(self.reason, FOREIGN)
 
     def __str__(self) -> str:
@@ -166,8 +166,8 @@ class InvariantViolation(AssertionError):
 
 
 def exit_code(refusal: Refusal, definite: bool) -> int:
-    """The exit code of a refusal. `DeadlineReached` is 4 if surely nothing has happened, else 3. Any other refusal has the code
-    of its reason; but where the outcome is not known, a code other than 4 and 5 becomes 3."""
+    """Return a refusal's exit code. `DeadlineReached` is 4 if the call certainly had no effect, and otherwise 3. Other reasons
+    have their own code, except that an unknown outcome turns any code but 4 and 5 into 3."""
     if refusal.reason == "DeadlineReached":
         return 4 if definite else 3
     return refusal.info.exit_code if definite or refusal.info.exit_code in (4, 5) else 3

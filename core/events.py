@@ -1,8 +1,7 @@
-"""Events: everything a machine can be told, and the list of what each machine takes.
+"""Events: the inputs of the state machines.
 
-A message is an event where it arrives. Besides messages there are local facts: the clock (`Tick`), completions of byte work
-(each effect of `core/effects.py` has its own), the kernel's word about processes, and, for the client machine, the
-application's calls. Facts are in the past tense.
+An event is a received message or a local occurrence: a clock `Tick`, the completion of a storage I/O effect (`core/effects.py`),
+a process exit, or an application call to the client. Local events are named in the past tense.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ class BlocksStored:
 
 @define
 class InstanceVerified:
-    """`VerifyInstance` read every block back: `manifest` is the hash over what is there. Durable tiers have published."""
+    """`VerifyInstance` is done: `manifest` is the hash of the stored data. Durable tiers have published it."""
 
     job: int
     copy: CopyId
@@ -74,7 +73,7 @@ class StoreListed:
     store: NodeName
     objects: tuple[CopyId, ...]
     found: tuple[reports.InventoryEntry, ...] = ()
-    """Those that were sought and are whole."""
+    """The intact objects among those in `sought`."""
 
 
 @define
@@ -92,7 +91,7 @@ Completion = BlocksStored | InstanceVerified | BlocksLoaded | InstanceCloned | I
 
 @define
 class ProcessExited:
-    """The kernel's word: the process has exited and its device work is done. Its guards end."""
+    """A process has exited and its device operations have completed. Its guards are released."""
 
     owner: str
 
@@ -113,15 +112,15 @@ class WriterUncertain:
 
 @define
 class QuarantineLifted:
-    """Nobody can write to the quarantined slots of `copy` any more."""
+    """No writer can reach the quarantined slots of `copy` any more."""
 
     copy: CopyId
 
 
 @define
 class InstanceFound:
-    """A recovery scan found an instance that was published whole (SSD): at start, before registration, or later what was
-    `InstanceUnread` then. `compared` False: only its header was read; its bytes are compared by the first who reads them."""
+    """A recovery scan found a published SSD instance, before registration or after an earlier `InstanceUnread`. If `compared` is
+    false, only the header was read, and the data is verified on first read."""
 
     copy: CopyId
     spec: commands.Spec
@@ -132,12 +131,12 @@ class InstanceFound:
 
 @define
 class EndAsked:
-    """Whoever runs this node wants its process to end: what is in memory alone is written to files first (rule 12)."""
+    """Shutdown was requested. Data held only in memory is flushed to disk first (rule 12)."""
 
 
 @define
 class InstanceUnread:
-    """At start, before registration: a recovery scan found an instance and could not read it. It may be whole."""
+    """The recovery scan before registration could not read an instance, which may still be intact."""
 
     copy: CopyId
     tier: Tier
@@ -148,22 +147,22 @@ LocalFact = ProcessExited | RegistrationWithdrawn | WriterUncertain | Quarantine
 
 @define
 class PeerUnreachable:
-    """The wire's word that nothing can be sent to `peer` now. A hint for retries, never proof of death."""
+    """The transport cannot reach `peer`. This is a hint for retries, not proof of failure."""
 
     peer: Peer
 
 
 @define
 class PeerReturned:
-    """The wire's word that `peer`, to which nothing could be sent, has welcomed us again. A hint, too."""
+    """A previously unreachable `peer` has completed a handshake. Also only a hint."""
 
     peer: Peer
 
 
 @define
 class ForTenant:
-    """What a caller says who may only know of the groups of `tenant`: others are not there for it, and the names of its sessions
-    are the tenant's own. The loop that hears the caller says this of it; nobody can say it of himself."""
+    """A message from a client restricted to `tenant`: other tenants' groups are invisible, and session names are per tenant. The
+    receiving event loop adds this wrapper; a client cannot send it."""
 
     tenant: str
     event: commands.Command | commands.SessionCall | commands.Query
@@ -196,4 +195,4 @@ Message = (
     | requests.NodeAnswer
     | answers.DirectoryAnswer
 )
-"""Everything that can travel between machines."""
+"""All messages exchanged between state machines."""

@@ -1,7 +1,7 @@
-"""Identities and the small closed sets of words (specs/glossary.md defines each).
+"""Identifiers and enums. specs/glossary.md defines the terms.
 
-An id is an `int`, a `str`, `bytes` or a tuple of them, so that it can be compared, ordered, put on a wire
-and packed by a model checker without help. Nothing here is made from a clock or from randomness.
+An ID is an `int`, `str`, `bytes` or a tuple of them, so that it can be compared, ordered and serialized directly. No ID is
+derived from a clock or from randomness.
 """
 
 from __future__ import annotations
@@ -17,20 +17,20 @@ from attrs import define, field
 from .errors import InvariantViolation
 
 NodeName = NewType("NodeName", str)
-"""A node's, or a remote store's, name as an operator wrote it; stores are listed by `StoreSpec`."""
+"""The configured name of a node or shared store."""
 
 Peer = NewType("Peer", str)
-"""A wire address: `directory/0`, `node/n1`, `client/<token>`."""
+"""A transport address: `directory/0`, `node/n1`, `client/<token>`."""
 
 SessionId = NewType("SessionId", int)
-"""`session_id(shard, revision)` of its opening; never used twice in the life of a store."""
+"""`session_id(shard, revision)` at which the session opened. Never reused within a metadata store."""
 
 GroupId = NewType("GroupId", bytes)
 """`group_id(key)`: 16 bytes, of which the first two are the same for all groups of a chain (`shard_of`)."""
 
 
 class CopyId(NamedTuple):
-    """One holding of a group's bytes, for ever: `(shard, revision of its reservation, ordinal)` (COPY-3)."""
+    """The permanent ID of one copy of a group: `(shard, revision of its reservation, ordinal)` (COPY-3)."""
 
     shard: int
     revision: int
@@ -41,7 +41,7 @@ class CopyId(NamedTuple):
 
 
 class HoldId(NamedTuple):
-    """`(session, sequence, ordinal)` of the command that took it; ends exactly once (HOLD-1). Its session names its shard."""
+    """The ID of a pin or ref: `(session, sequence, ordinal)` of the command that took it. The session identifies the shard."""
 
     session: int
     sequence: int
@@ -52,25 +52,25 @@ class HoldId(NamedTuple):
 
 
 NO_COPY = CopyId(-1, -1, -1)
-"""Names no copy. A value, not `None`, so that the row functions keep a fixed shape."""
+"""The null copy ID. It is a value rather than `None` so that transition functions keep a fixed shape."""
 
 
 SLOT_BYTES: Final = 4_096
-"""The unit in which room is given and counted. A block takes as many slots as it needs."""
+"""The unit of capacity allocation. A block occupies a whole number of slots."""
 
 Runs = tuple[tuple[int, int], ...]
-"""Slots of one tier as `(first, how many)`, in the order in which blocks lie in them."""
+"""Slot ranges of one tier as `(first, count)`, in block order."""
 
 
 def slots_of(sizes: tuple[int, ...]) -> int:
-    """Slots that blocks of these sizes take."""
+    """Return the number of slots that blocks of these sizes occupy."""
     if len(sizes) > 1 and sizes.count(sizes[0]) == len(sizes):  # nearly always
         return -(-sizes[0] // SLOT_BYTES) * len(sizes)
     return sum([-(-size // SLOT_BYTES) for size in sizes])
 
 
 class Tier(IntEnum):
-    """Where bytes lie. In records and routes a hint; only the node knows (rule 12)."""
+    """A storage tier. In metadata and routes it is a hint, because the node moves data between tiers itself."""
 
     HBM = 0
     DRAM = 1
@@ -80,7 +80,7 @@ class Tier(IntEnum):
 
 
 class State(IntEnum):
-    """A group's lifecycle (`core/directory/table.py` is the law)."""
+    """A group's lifecycle state. `core/directory/table.py` defines the transitions."""
 
     WRITING = 0
     LOCAL = 1
@@ -92,7 +92,7 @@ class State(IntEnum):
 
 
 class Role(IntEnum):
-    """What a copy is to its record. RETIRING may go back; FREEING is final: its `Free` may have left."""
+    """A copy's role in its group. RETIRING is reversible. FREEING is final, because the `Free` order may have been sent."""
 
     INCOMING = 0
     AUTHORITATIVE = 1
@@ -119,19 +119,19 @@ class Reason(IntEnum):
 
 
 def why_unreadable(state: State, reason: Reason) -> str:
-    """For people. Without a reason there is a copy."""
-    return f"{state.name}, reason {reason.name}" if reason else "the node or store that has it is away; wait, or compute it again"
+    """Describe why a group is unreadable. If there is no `reason`, a copy exists but is unreachable."""
+    return f"{state.name}, reason {reason.name}" if reason else "its node or store is unreachable; retry later or recompute it"
 
 
 class HoldKind(IntEnum):
-    """PIN names a copy, REF names a group (rule 2)."""
+    """A PIN holds a specific copy, and a REF holds a group."""
 
     PIN = 0
     REF = 1
 
 
 class MovePolicy(IntEnum):
-    """What a reader wants while its group moves (rule 5)."""
+    """What a read or pin does while its group is migrating."""
 
     SOURCE = 0
     WAIT = 1
@@ -141,7 +141,7 @@ class MovePolicy(IntEnum):
 
 
 class Cause(IntEnum):
-    """Why a move was asked for; policies weigh it, safety does not."""
+    """Why a migration was requested. It affects policies, not safety."""
 
     CALLER = 0
     PRESSURE = 1
@@ -165,7 +165,7 @@ def _shape(shape: Iterable[int]) -> tuple[int, ...]:
 
 @define
 class Layout:
-    """How the bytes of one block are laid out. Part of a group's identity: another layout is another group."""
+    """The element type and shape of one block. It is part of the cache key: a different layout is a different group."""
 
     dtype: str = field(default="uint8", converter=_name_of_dtype)
     shape: tuple[int, ...] = field(default=(), converter=_shape)
@@ -174,9 +174,9 @@ class Layout:
 
 @define
 class Key:
-    """What the bytes are. Equal keys mean equal bytes; every field takes part in the group id.
+    """The cache key of a block group. Equal keys must mean equal data. Every field contributes to the group ID.
 
-    `root` is the prefix of the first group of the chain, "" if this is the first. All groups of a chain lie in one shard.
+    `root` is the prefix of the chain's first group, or "" for the first group itself. A chain's groups share one shard.
     """
 
     tenant: str
@@ -196,11 +196,11 @@ class Key:
 
 
 def group_id(key: Key) -> GroupId:
-    """The 16-byte id of `key`: two bytes from the root of its chain, then 14 from every field, quoted, so that no two keys meet
-    by joining.
+    """Return the 16-byte ID of `key`: 2 bytes hashed from the chain's root and 14 from all fields, quoted so that concatenation
+    cannot make keys collide.
 
-    `ascii` of strings and integers is unambiguous and the same in every Python version and locale. What the groups of one chain
-    have in common is hashed once.
+    `ascii` of strings and integers is unambiguous and the same in every Python version and locale. Fields shared by a chain are
+    hashed once.
     """
     layout = key.layout
     digest = _family(
@@ -221,28 +221,30 @@ def _chain(root: str) -> bytes:
 
 
 def shard_of(group: GroupId, shards: int) -> int:
-    """Which of `shards` keeps a group. Shards are ranges of ids, so who lists one after the other has all groups in order."""
+    """Return the shard that owns a group. Shards are ID ranges, so listing them in order lists all groups in order."""
     return int.from_bytes(group[:2], "big") * shards >> 16
 
 
 def manifest_hash(checksum: str, sizes: tuple[int, ...], checksums: tuple[int, ...]) -> bytes:
-    """The 16-byte hash that a sealed copy is known by: the checksums' algorithm, and the sizes (bytes) and checksums of its
-    blocks."""
+    """Return the 16-byte manifest hash of a sealed copy, computed from the checksum algorithm and each block's size and
+    checksum."""
     text = ascii((checksum, sizes, checksums))
     return blake2b(text.encode("ascii"), digest_size=16, person=b"pinfold-manif-2").digest()
 
 
 REVISION_BITS: Final = 51
-"""With 2**12 shards a session id has 63 bits. `core/directory/restoring.py` says how long revisions have no more than these."""
+"""With 2**12 shards a session ID has 63 bits. See `core/directory/restoring.py` for how long revisions fit."""
 
 
 def session_id(shard: int, revision: int) -> SessionId:
-    """The session that `shard` opened at `revision`. Those of shard 0 are the revisions themselves."""
+    """Return the ID of the session that `shard` opened at `revision`. For shard 0 it equals the revision."""
     if revision >> REVISION_BITS:
-        raise InvariantViolation("EPOCH-1", f"revision {revision} has more than {REVISION_BITS} bits: it names another shard")
+        raise InvariantViolation(
+            "EPOCH-1", f"revision {revision} has more than {REVISION_BITS} bits and overflows into another shard"
+        )
     return SessionId(shard << REVISION_BITS | revision)
 
 
 def shard_of_session(session: int) -> int:
-    """Which shard opened it."""
+    """Return the shard that opened a session."""
     return session >> REVISION_BITS

@@ -1,5 +1,5 @@
-"""What the directory tells a node. An `Order` is fenced by `(term, incarnation, number)`; the node takes only a higher number
-than the last, at the point of effect, and drops others unseen (rule 7). The other messages are answers to its reports."""
+"""Messages from the directory to nodes. An `Order` is fenced by `(term, incarnation, number)`: at the point of effect, the node
+drops any order that is not newer than the last (rule 7). The other messages respond to its reports."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from .reports import Lasting
 
 @define
 class Reserve:
-    """Take slots for a copy that `writer` (a client's address) is going to write. No bytes yet."""
+    """Allocate slots for a copy that `writer` (a client address) will write."""
 
     copy: CopyId
     spec: Spec
@@ -51,7 +51,7 @@ class Spill:
 
 @define
 class Free:
-    """Let the copy go: end its job, give no new guards, report `Freed` after the last guard. An unknown copy: `Freed` at once."""
+    """Delete a copy: stop its job, refuse new guards, and report `Freed` after the last guard (immediately if unknown)."""
 
     copy: CopyId
 
@@ -66,8 +66,8 @@ class FreeObject:
 
 @define
 class Scan:
-    """As steward of `store`: list its objects and report `StoreScanned` with this order's number. Look for each of `sought` by
-    its name, too, and tell what it is: the last list lacked it, or the directory does not know it."""
+    """As steward of `store`: list its objects and report `StoreScanned` with this order's number. Also look up and describe each
+    of `sought`, which the last listing lacked or the directory does not know."""
 
     store: NodeName
     sought: tuple[CopyId, ...] = ()
@@ -75,7 +75,7 @@ class Scan:
 
 @define
 class Identify:
-    """Send an inventory that tells what these copies are: they are in no record."""
+    """Send an inventory with the specs of these copies, which the directory has no record of."""
 
     copies: tuple[CopyId, ...]
 
@@ -106,9 +106,9 @@ class Registered:
 
 @define
 class NameTaken:
-    """`node` is incarnation `incarnation` of another boot than yours. If you were registered before, you have been replaced:
-    stop. If you never were, register again and name this incarnation in `over`: that counts when its lease is over. If it is
-    heard after the lease that it had when you first asked, it lives, and keeps its name: stop."""
+    """Another process holds the name `node` as `incarnation`. A recipient that was registered has been replaced and must stop.
+    Otherwise it registers again with this incarnation in `over`, which succeeds when the holder's lease expires. If the holder is
+    still heard from after the lease that it had at the first attempt, the recipient must stop."""
 
     shard: int
     term: int
@@ -116,21 +116,22 @@ class NameTaken:
     boot: str
     incarnation: int
     holder: Peer = Peer("")
-    """Where the other one answers, while its lease holds; "": its lease is over."""
+    """The holder's address, or "" if its lease has expired."""
     heard_ms: int = 0
-    """When it was last heard, in directory time."""
+    """Directory time of the holder's last message."""
     lease_ms: int = 0
     left_ms: int = 0
-    """Its lease is over after so much time, if it is not heard again."""
+    """Time until the holder's lease expires unless it is renewed."""
 
 
 @define
 class OtherCluster:
-    """This is `cluster`, and you have named another one, or none. Whoever runs the node sees to the marks of its folders before
-    the node hears this; then register again and name it.
+    """The registration named no cluster, or not `cluster`. The I/O layer must check the ownership markers of the node's folders
+    before delivering this. The node then registers again with this cluster ID.
 
-    `marked` are those of your places (your own name for your disk, and your stores) whose folders have borne the mark: one that
-    lacks it now is not there. `used` are those that were in use before, with a mark or without."""
+    `marked` lists the locations (the node's name for its disk, and its stores) that had a marker, so a missing one means an
+    unmounted disk. `used` lists those that were in use before, with or without a marker.
+    """
 
     shard: int
     term: int
@@ -154,7 +155,7 @@ class HeartbeatSeen:
 
 @define
 class RegisterAgain:
-    """Your lease has lapsed (same boot may come back), or the directory does not know `incarnation`."""
+    """The node's lease has expired (the same process may register again), or the directory does not know `incarnation`."""
 
     shard: int
     term: int
@@ -163,8 +164,8 @@ class RegisterAgain:
 
 @define
 class FencedOff:
-    """Incarnation `incarnation` of your name is over: the registration of `boot` has replaced it. If `boot` is not yours, stop.
-    If it is, you have a newer incarnation and don't know it yet: register again."""
+    """The registration of `boot` has replaced `incarnation`. A node with a different `boot` must stop. A node with this `boot`
+    has missed its newer incarnation and must register again."""
 
     shard: int
     term: int
@@ -174,7 +175,7 @@ class FencedOff:
 
 @define
 class PeerGone:
-    """Incarnation `incarnation` of `node` is over: guards that its registration owned end."""
+    """`incarnation` of `node` has ended. Release the guards that it owned."""
 
     shard: int
     term: int

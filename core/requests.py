@@ -1,7 +1,6 @@
-"""What clients and other nodes ask of a node, and what it answers. Each request carries a token that comes back.
+"""Requests to a node from clients and other nodes, and its responses. Each request's token is returned with the response.
 
-Bytes travel as `data`: any buffers (bytes, memoryview, or nothing at all when a run leaves payloads out). Machines pass
-them on and never look inside.
+`data` holds arbitrary buffers, or nothing in runs without payloads. State machines pass it on without inspecting it.
 """
 
 from __future__ import annotations
@@ -46,7 +45,7 @@ class EndWrite:
 
 @define
 class AbortWrite:
-    """Give the writing up. Answers `WriteAborted`."""
+    """Abort a write. Answers `WriteAborted`."""
 
     client: Peer
     token: str
@@ -62,12 +61,12 @@ class Read:
     copy: CopyId
     blocks: tuple[int, ...]
     patient: bool = False
-    """Others go first: it is a node that fetches."""
+    """Low priority, used when another node fetches the copy."""
 
 
 @define
 class NodeStat:
-    """Fill, guards, jobs. Answers `NodeStatus`."""
+    """Query tier usage, guards and jobs. Answers `NodeStatus`."""
 
     client: Peer
     token: str
@@ -75,7 +74,7 @@ class NodeStat:
 
 @define
 class ListCopies:
-    """A page of what the node has, after `after` in id order, `limit` entries at most. Answers `CopiesListed`."""
+    """List up to `limit` copies after `after`, in ID order. Answers `CopiesListed`."""
 
     client: Peer
     token: str
@@ -112,7 +111,7 @@ NodeRequest = Write | EndWrite | AbortWrite | Read | NodeStat | ListCopies | Acq
 
 @define
 class HaveRead:
-    """What the client has read by itself, in memory that the node shares with it, and how often. A hint: it has no answer."""
+    """Counts of the client's shared-memory reads. A hint for eviction, with no response."""
 
     client: Peer
     reads: tuple[tuple[CopyId, int], ...]
@@ -146,8 +145,8 @@ class WriteAborted:
 
 @define
 class Blocks:
-    """Verified bytes of `blocks` of `copy`, and the tier they came from. `sizes` and `checksums` one per block; `checksum` names
-    the algorithm. So whoever knows no more than an id can verify, too."""
+    """Verified `blocks` of `copy`, and their source tier. `sizes` and `checksums` have one entry per block and `checksum` names
+    the algorithm, so a reader that knows only the ID can verify the data too."""
 
     node: NodeName
     token: str
@@ -178,7 +177,7 @@ class NodeStatus:
 
 @define
 class CopiesListed:
-    """`more`: ask again after the last id."""
+    """One page of copies. If `more` is true, continue after the last ID."""
 
     node: NodeName
     token: str
@@ -188,7 +187,7 @@ class CopiesListed:
 
 @define
 class Guarded:
-    """`tier` and `slots` say where the bytes are; valid until `Let`, withdrawal or the end of the owner's process."""
+    """A granted guard. `tier` and `slots` locate the data until `Let`, withdrawal or the exit of the owner's process."""
 
     node: NodeName
     token: str

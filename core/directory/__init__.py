@@ -1,13 +1,12 @@
-"""The Directory machine: who owns what in one shard, behind one door.
+"""The directory state machine: the metadata of one shard, including ownership, holds and migrations.
 
     directory = Directory(config, Directory.blank(store_id))      # or Directory.load(config, store.load())
     ready = directory.step(event, now)                             # now: the caller's monotonic clock, ms
 
-Laws, in the order in which the code keeps them:
-  1. A step never fails half-way: checks are asked before anything is changed; a refused event changes nothing (REFUSE-1).
-  2. Only `ledger.py` changes a group's record, and only by a row of `table.py`.
-  3. All that must last is in `Ready.persist`; the rest of the state is soft, and a restart may forget it (rule 10).
-  4. Directory time advances by at most `max_step_ms` a step and is persisted with each commit (rule 10).
+1. Steps are atomic: checks run before any change, and a refused event changes nothing (REFUSE-1).
+2. Only `ledger.py` changes a group's record, and only through a transition of `table.py`.
+3. All durable state is in `Ready.persist`. The rest is soft state, which a restart may lose (rule 10).
+4. Directory time advances by at most `max_step_ms` per step and is persisted with each commit (rule 10).
 """
 
 from __future__ import annotations
@@ -48,7 +47,7 @@ SHARDS_MAX: Final = 4_096
 
 
 class Directory:
-    """One shard's directory. All of it is `state` and `config`."""
+    """The directory of one shard, fully described by `state` and `config`."""
 
     def __init__(self, config: DirectoryConfig, state: DirectoryState) -> None:
         self.config = config
@@ -59,7 +58,7 @@ class Directory:
 
     @staticmethod
     def blank(store_id: str, shard: int = 0, shards: int = 1) -> DirectoryState:
-        """The state of a store that has never been used. Its first term begins with `start`."""
+        """Return the state of a new metadata store. Call `start` to begin the first term."""
         if not 0 <= shard < shards <= SHARDS_MAX:
             raise ValueError(f"shard {shard} of {shards}: shards are numbered from 0, at most {SHARDS_MAX}")
         # The clock begins at 1: a copy's `due` of 0 means none.
@@ -67,10 +66,10 @@ class Directory:
 
     @staticmethod
     def load(tables: dict[str, dict[Any, Any]]) -> DirectoryState:
-        """The state that a store's tables hold: records as they are, indexes rebuilt, soft state empty (DUR-1)."""
+        """Load from a metadata store's tables, with rebuilt indexes and empty soft state (DUR-1)."""
         meta = tables.get(effects.META, {}).get(effects.META)
         if not isinstance(meta, Meta):
-            raise WorldError("the store has no meta record: it is new (`Directory.blank` begins one), no directory's, or damaged")
+            raise WorldError("the store has no meta record: it is new (use `Directory.blank`), not a directory's, or damaged")
         state = DirectoryState(meta)
         groups, copies, group_of, copies_at, used = state.groups, state.copies, state.group_of, state.copies_at, state.used
         restless = []
@@ -99,7 +98,7 @@ class Directory:
         for (number, sequence), answered in sorted(tables.get(effects.ANSWERS, {}).items()):
             state.answers[(number, sequence)] = answered
             if number not in state.progress:
-                raise WorldError(f"the store has an answer of session {number}, which it does not have: it is damaged")
+                raise WorldError(f"the store is damaged: it has a response for unknown session {number}")
             applied, low = state.progress[number]
             state.progress[number] = (max(applied, sequence), low if applied else sequence)
         for hold in tables.get(effects.HOLDS, {}).values():
@@ -117,10 +116,10 @@ class Directory:
         return state
 
     def start(self, now: int, claimed: int = 0, cluster: str = "") -> Ready:
-        """Begin a term: it rises at every start, durably, before anything is said. Leases get their full length again, once.
+        """Begin a new term, which is persisted before any message is sent. Leases are reset to their full length, once.
 
-        `claimed` is the highest term that was ever claimed at the store (`MetadataStore.term`): a start that died between its
-        claim and its first commit has used up a term that no record tells of. `cluster` names the cluster, if nothing has yet.
+        `claimed` is the highest term ever claimed at the store (`MetadataStore.term`), which exceeds the recorded term if a
+        process crashed before its first commit. `cluster` sets the cluster ID if there is none yet.
         """
         state = self.state
         meta = state.meta
@@ -145,9 +144,9 @@ class Directory:
         return Ready((*fixed, (effects.META, effects.META, state.meta)), alarm=now)
 
     def restore(self, now: int, beyond: int, *, cluster: str = "", adopt: bool = True) -> Ready:
-        """As `start`, of a store that was put back from a backup, or of a blank one if there is none: what others may have gone
-        on with is over. `beyond` is above every number that has been given (`restoring.beyond`). `adopt`: what nodes and stores
-        have and the records don't is taken into them; else it is freed."""
+        """Like `start`, for a store restored from a backup or a blank one. Fences all earlier sessions and registrations.
+        `beyond` must exceed every revision issued so far (`restoring.beyond`). With `adopt`, unrecorded data on nodes and shared
+        stores is recovered; otherwise it is freed."""
         started = self.start(now, beyond, cluster)
         meta = self.state.meta
         turn = Turn(self.state, self.config, meta.clock_ms, revision=beyond)
@@ -159,13 +158,13 @@ class Directory:
         return Ready((*started.persist, *turn.persist, (effects.META, effects.META, self.state.meta)), alarm=now)
 
     def copy(self) -> Directory:
-        """A directory of its own in the same state."""
+        """Return an independent directory in the same state."""
         return Directory(self.config, self.state.copy())
 
     # ---- the door --------------------------------------------------------------------------------------------
 
     def step(self, event: DirectoryEvent, now: int) -> Ready:
-        """Take one event at `now` (ms, the caller's monotonic clock). See `Ready` for the order of what comes back."""
+        """Apply one event at `now` (the caller's monotonic clock, in ms) and return its effects."""
         state = self.state
         if state.halted:
             return NOTHING
