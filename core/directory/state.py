@@ -17,6 +17,7 @@ from .. import effects
 from ..answers import Answered, Route
 from ..commands import Spec
 from ..ids import NO_COPY, Cause, CopyId, GroupId, HoldId, HoldKind, NodeName, Peer, Reason, Role, SessionId, State, Tier
+from ..plain import added
 from ..reports import InventoryEntry, StoreScanned, TierFill
 from .policies import PLACEMENTS, POLICIES, Watermarks
 
@@ -172,6 +173,7 @@ class Purged:
     model: str
     last: int = 0
     gone: bool = False
+    revision: str = added("")
 
 
 OWN: Final = NodeName("")
