@@ -1,15 +1,15 @@
-# Two commands to remember: `make demo` and `make test`. Everything else is here for contributors.
+# Start with `make demo` and `make test`. The other targets are for contributors.
 # Needs only make, git and Python 3.11 or newer; `make PYTHON=python3.12 setup` chooses another Python.
 
 PYTHON ?= python3
 VENV   := .venv
-# The releases to install; CONSTRAINTS= takes the newest of everything.
+# Pinned dependency versions; CONSTRAINTS= installs the latest.
 CONSTRAINTS := constraints.txt
 BIN    := $(VENV)/bin
 STAMP  := $(VENV)/.installed
 PIP    := $(BIN)/python -m pip install --quiet --disable-pip-version-check $(CONSTRAINTS:%=--constraint %)
 
-# Extra words for the commands, as in `make test PYTEST_FLAGS="-x -k lease"`.
+# Extra arguments, as in `make test PYTEST_FLAGS="-x -k lease"`.
 PYTEST_FLAGS ?=
 DEMO_FLAGS   ?=
 SOAK_FLAGS   ?=
@@ -21,16 +21,16 @@ MUTANT_FLAGS ?=
 MUTATION_FLAGS ?=
 FIND_FLAGS ?=
 
-.PHONY: setup newest demo soak test torch gpu engines lint types explore check check-full prove spec mutants mutants-full mutation find bench play docs release clean
+.PHONY: setup newest demo soak test torch gpu engines lint types explore check check-full prove spec mutants mutants-full mutation find bench play reference docs release clean
 
 setup: $(STAMP)
 
-# The stamp makes the installation happen again only after one of these files has changed.
+# Reinstall only when one of these files changes.
 $(STAMP): pyproject.toml $(CONSTRAINTS)
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || { \
-	  echo "pinfold needs Python 3.11 or newer and '$(PYTHON)' is not one: name one with 'make PYTHON=python3.12 setup'." >&2; exit 1; }
+	  echo "pinfold needs Python 3.11 or newer, but '$(PYTHON)' is older or missing: try 'make PYTHON=python3.12 setup'." >&2; exit 1; }
 	@$(PYTHON) -c 'import ensurepip, venv' 2>/dev/null || { \
-	  echo "'$(PYTHON)' cannot make virtual environments: install its venv module (on Debian: apt install python3-venv)." >&2; exit 1; }
+	  echo "'$(PYTHON)' cannot create virtual environments: install its venv module (on Debian: apt install python3-venv)." >&2; exit 1; }
 	@test -L pinfold/core || { \
 	  echo "pinfold/core is not a symbolic link: clone again with 'git -c core.symlinks=true clone'." >&2; exit 1; }
 	$(PYTHON) -m venv $(VENV)
@@ -38,37 +38,37 @@ $(STAMP): pyproject.toml $(CONSTRAINTS)
 	$(PIP) --no-build-isolation --editable '.[all]'
 	@touch $@
 
-# The newest release of everything, in an environment of its own: what has changed, then lint, types and tests, each to its end.
+# Install the latest dependencies in a separate environment, show what changed, and run lint, types and tests.
 newest:
 	rm -rf .venv-newest
 	$(MAKE) --no-print-directory VENV=.venv-newest CONSTRAINTS= setup .venv-newest/.docs
 	@{ sed -n '/^#/p' constraints.txt; .venv-newest/bin/python -m pip freeze --all --exclude-editable | grep -v '^pip=='; } > .venv-newest/constraints.txt
 	@diff --unified=0 constraints.txt .venv-newest/constraints.txt || \
-	  echo "If all is green below: cp .venv-newest/constraints.txt constraints.txt, and say in the commit why."
+	  echo "If the checks below pass: cp .venv-newest/constraints.txt constraints.txt, and explain the update in the commit."
 	@$(MAKE) --no-print-directory --keep-going VENV=.venv-newest CONSTRAINTS= lint types test
 
 demo: $(STAMP)
 	$(BIN)/pinfold demo $(DEMO_FLAGS)
 
-# The same for 20 minutes with the shipped defaults, under one fault after the other (docs/workloads.md). SOAK_FLAGS="--minutes 120 --seed 7"
+# A 20-minute soak test with default settings and continuous faults (docs/workloads.md). SOAK_FLAGS="--minutes 120 --seed 7"
 soak: $(STAMP)
 	$(BIN)/pinfold soak $(SOAK_FLAGS)
 
 test: $(STAMP)
 	$(BIN)/python -m pytest --numprocesses auto $(PYTEST_FLAGS)
 
-# The CPU build of torch, for the tests of tensors and of the HBM tier. Where pip finds none but for CUDA, of gigabytes, they are skipped.
+# CPU-only torch, for the tensor and HBM tier tests. If pip finds only the multi-gigabyte CUDA build, they are skipped.
 torch: $(STAMP)
 	@if $(BIN)/python -c 'import torch' 2>/dev/null; then :; \
 	elif $(BIN)/python -m pip install --dry-run --quiet --no-deps --report - torch==2.13.0 2>/dev/null | grep -q '+cpu"'; \
-	then $(PIP) torch==2.13.0; else echo "pip finds no CPU build of torch: what needs it is not tested"; fi
+	then $(PIP) torch==2.13.0; else echo "no CPU build of torch found: tests that need it will be skipped"; fi
 
-# What needs a device: the HBM tier and the transformer on it, and what the first token costs there.
+# Needs a GPU: the HBM tier and transformer tests, and the time-to-first-token benchmark.
 gpu: $(STAMP)
 	PINFOLD_DEVICE=cuda $(BIN)/python -m pytest tests/backends/test_tier_hbm.py tests/api/test_transformer.py $(PYTEST_FLAGS)
 	PINFOLD_DEVICE=cuda $(BIN)/python -m benchmarks first_token --write docs/performance.md
 
-# Whole engines on a cluster, in an environment of their own: 4 GB and half an hour (docs/engines/README.md).
+# Test real inference engines on a cluster, in a separate environment: 4 GB and half an hour (docs/engines/README.md).
 engines:
 	PYTHON=$(PYTHON) tests/engines/run
 
@@ -79,29 +79,29 @@ types: $(STAMP)
 	$(BIN)/mypy
 	$(BIN)/pyright --pythonpath $(BIN)/python
 
-# The explorer's fast worlds, complete for their budgets; then each of them with each seeded fault that it names.
+# Model-check the fast configurations, then check that each detects the mutants that it lists.
 explore: $(STAMP)
 	$(BIN)/pinfold check --all --jobs 2 $(CHECK_FLAGS)
 	$(BIN)/pinfold check --all --mutants --jobs 2 $(CHECK_FLAGS)
 
-# All of what CI does, in its order.
+# Everything that CI runs.
 check:
 	bash .ci/run
 
-# All worlds of the explorer, the deep ones too; goes on where it was stopped, and writes its section of specs/results.md.
+# Model-check all configurations, including the deep ones. Resumable; updates specs/results.md.
 check-full: $(STAMP)
 	$(BIN)/pinfold check --all --deep --jobs 2 --write-results specs/results.md $(CHECK_FLAGS)
 
-# Every row of the table against every record-level invariant, for all sizes (specs/results.md).
+# Prove that every transition preserves every record-level invariant, for all sizes (specs/results.md).
 prove: $(STAMP)
 	$(BIN)/python -m proofs.run $(PROVE_FLAGS)
 
-# The TLA+ model, checked by TLC and bound to the machines (specs/tla.md). Needs Java; TLC comes out of a pinned wheel.
+# Check the TLA+ model with TLC and compare it with the code (specs/tla.md). Needs Java; TLC comes from a pinned wheel.
 spec: $(STAMP)
 	$(BIN)/python specs/bind $(SPEC_FLAGS)
 
-# Seeded faults (specs/mutants.md): each under its two quickest known killers, or every one under every check. Then each guard
-# of the shells, and each mended defect planted again, under the test that must notice.
+# Run each mutant against its two fastest known killers (mutants-full: against every check). Then remove each guard of the
+# I/O layer, and reintroduce each fixed bug, to confirm that its test fails (specs/mutants.md).
 mutants: $(STAMP)
 	$(BIN)/python -m tests.mutants $(MUTANT_FLAGS)
 	$(BIN)/python -m tests.mutation.guards
@@ -109,15 +109,15 @@ mutants: $(STAMP)
 mutants-full: $(STAMP)
 	$(BIN)/python -m tests.mutants --deep --write $(MUTANT_FLAGS)
 
-# Every small change of the code that the tests should notice, one at a time (specs/mutation.md); goes on where it stopped.
+# Automatic mutation testing (specs/mutation.md). Resumable.
 mutation: $(STAMP)
 	@$(BIN)/python -m tests.mutation $(MUTATION_FLAGS)
 
-# A bug finder beside the tests: properties of pure functions on symbolic numbers (tests/core/test_symbolic.py).
+# Symbolic execution of properties of pure functions (tests/core/test_symbolic.py).
 find: $(STAMP)
 	$(BIN)/python -m pytest -m nightly tests/core/test_symbolic.py $(FIND_FLAGS)
 
-# Ours beside redis, etcd and others, by turns in one run: ten minutes on two idle cores; BENCH_FLAGS="--quick" takes two.
+# Interleaved benchmarks against Redis, etcd and others: ten minutes on two idle cores; BENCH_FLAGS="--quick" takes two.
 bench: $(VENV)/.bench
 	$(BIN)/python -m benchmarks $(BENCH_FLAGS)
 
@@ -125,7 +125,7 @@ $(VENV)/.bench: $(STAMP)
 	$(PIP) --no-build-isolation --editable '.[bench]'
 	@touch $@
 
-# The playground (docs/learn/play): fetches Python in WebAssembly beside the page, and says how to open it. Needs node and npm.
+# Build the browser playground (docs/learn/play), which runs Python in WebAssembly. Needs node and npm.
 play: $(STAMP)
 	mkdir -p build/play && cp docs/learn/play/package.json build/play
 	npm install --prefix build/play --no-package-lock --no-audit --no-fund --loglevel error
@@ -134,7 +134,11 @@ play: $(STAMP)
 	@du --apparent-size --block-size=MB --total docs/learn/play/files | tail -n 1
 	@echo "To open it: $(BIN)/python -m http.server --bind 127.0.0.1 --directory docs/learn/play"
 
-# The site, in build/site: a page in no menu, a dead link or a dead anchor stops it. With the playground, if `make play` has run.
+# Regenerate docs/reference/ after changing a public docstring, command, setting, metric or error.
+reference: $(STAMP)
+	$(BIN)/python docs/generate.py
+
+# Build the site in build/site. Fails on an unlisted page or a broken link. Includes the playground if `make play` has run.
 docs: $(VENV)/.docs
 	$(BIN)/python docs/site.py
 	$(BIN)/zensical build --clean --strict
@@ -143,7 +147,7 @@ $(VENV)/.docs: $(STAMP)
 	$(PIP) --no-build-isolation --editable '.[docs]'
 	@touch $@
 
-# The packages in dist/, and the wheel tried away from this tree, in an environment that is made as deploy/Containerfile makes one.
+# Build the packages in dist/, and test the wheel in an environment created as in deploy/Containerfile.
 release: $(STAMP)
 	rm -rf dist build/release
 	$(BIN)/python -c "from setuptools.build_meta import build_sdist, build_wheel; build_sdist('dist'); build_wheel('dist')"

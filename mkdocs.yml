@@ -38,10 +38,14 @@ nav:
       - docs/operations/upgrades.md
       - docs/operations/recovery.md
   - Reference:
-      - docs/exit_codes.md
-      - api/pinfold.md
-      - api/testing.md
-      - api/core.md
+      - docs/reference/python.md
+      - docs/reference/cli.md
+      - docs/reference/configuration.md
+      - docs/reference/metrics.md
+      - docs/reference/errors.md
+      - docs/reference/limits.md
+      - docs/reference/testing.md
+      - docs/reference/core.md
   - Learn:
       - docs/learn/README.md
       - docs/tour.md
@@ -87,6 +91,8 @@ plugins:
             docstring_style: null # they are Markdown
             show_root_heading: true
             show_source: false
+            show_if_no_docstring: true
+            filters: ["!^_", "!^test_", "^__init__$"]
             members_order: source
             heading_level: 2
             separate_signature: true

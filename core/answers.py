@@ -64,6 +64,8 @@ class Exists:
 
 @define
 class Pinned:
+    """A pin was taken. Read using `route`, and release `hold` afterwards."""
+
     group: GroupId
     route: Route
     hold: HoldId
@@ -88,6 +90,8 @@ class PrefixPinned:
 
 @define
 class Referred:
+    """A ref was taken. Release `hold` afterwards."""
+
     group: GroupId
     hold: HoldId
     revision: int
@@ -95,6 +99,8 @@ class Referred:
 
 @define
 class Released:
+    """The hold was released."""
+
     group: GroupId
     hold: HoldId
     revision: int
@@ -113,6 +119,8 @@ class MoveAccepted:
 
 @define
 class MoveCancelled:
+    """The migration was cancelled."""
+
     group: GroupId
     move: CopyId
     epoch: int
@@ -121,6 +129,8 @@ class MoveCancelled:
 
 @define
 class ReplicaAccepted:
+    """Creation of a replica has started."""
+
     group: GroupId
     copy: CopyId
     revision: int
@@ -128,6 +138,8 @@ class ReplicaAccepted:
 
 @define
 class ReplicaDropped:
+    """The replica will be deleted once its pins are released."""
+
     group: GroupId
     copy: CopyId
     revision: int
@@ -145,6 +157,8 @@ class EvictAccepted:
 
 @define
 class RequestReleased:
+    """The holds of a request were released."""
+
     request: str
     released: int
     revision: int
@@ -152,6 +166,8 @@ class RequestReleased:
 
 @define
 class DrainAccepted:
+    """The node has started or stopped draining."""
+
     node: NodeName
     copies: int
     revision: int
@@ -174,6 +190,8 @@ class CommandCancelled:
 
 @define
 class Refused:
+    """The command or query was refused."""
+
     refusal: Refusal
     revision: int = 0
 
@@ -265,6 +283,8 @@ class Awaited:
 
 @define
 class CopyLine:
+    """One copy of a group."""
+
     copy: CopyId
     node: NodeName
     tier: Tier
@@ -276,6 +296,8 @@ class CopyLine:
 
 @define
 class HoldLine:
+    """One pin or ref."""
+
     hold: HoldId
     kind: HoldKind
     copy: CopyId
@@ -306,6 +328,8 @@ class Described:
 
 @define
 class GroupLine:
+    """One group in a listing."""
+
     group: GroupId
     state: State
     epoch: int
@@ -333,6 +357,8 @@ class Listed:
 
 @define
 class NodeLine:
+    """One node or shared store in a status report. `capacity` and `used` are in slots of 4 KiB."""
+
     node: NodeName
     address: Peer
     incarnation: int

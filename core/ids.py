@@ -134,10 +134,15 @@ class MovePolicy(IntEnum):
     """What a read or pin does while its group is migrating."""
 
     SOURCE = 0
+    """Use the source copy."""
     WAIT = 1
+    """Wait until the migration ends."""
     CANCEL = 2
+    """Abort the migration."""
     TARGET = 3
+    """The same as WAIT."""
     RECOMPUTE = 4
+    """Fail with `Recompute`."""
 
 
 class Cause(IntEnum):
@@ -184,7 +189,9 @@ class Key:
     model_revision: str
     layout: Layout
     prefix: str
+    """Identifies all tokens up to the end of this group, usually as a hash."""
     blocks: int
+    """Number of blocks in the group."""
     layers: tuple[int, int] = (0, 0)
     heads: tuple[int, int] = (0, 0)
     tokens: tuple[int, int] = (0, 0)

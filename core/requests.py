@@ -161,6 +161,8 @@ class Blocks:
 
 @define
 class NodeStatus:
+    """A node's own report of its tiers, guards and jobs."""
+
     node: NodeName
     token: str
     boot: str

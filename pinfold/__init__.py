@@ -7,19 +7,65 @@ only attrs.
 storage tiers, `pinfold.transport` the networking, and `pinfold.packing` the serialization.
 """
 
-from .client import Connection as Connection
-from .client import connect as connect
-from .client.advice import Advice as Advice
-from .client.advice import Costs as Costs
-from .client.advice import Worker as Worker
-from .client.advice import advise as advise
-from .client.aio import AsyncConnection as AsyncConnection
-from .client.aio import connect_async as connect_async
-from .client.loop import CallFailed as CallFailed
-from .client.loop import ConnectionEnded as ConnectionEnded
-from .core.ids import Key as Key
-from .core.ids import Layout as Layout
-from .core.ids import Tier as Tier
-from .local import LocalCache as LocalCache
+from .backends.base import StoreError
+from .backends.tier import TierError
+from .client import Connection, connect
+from .client.advice import Advice, Costs, Worker, advise
+from .client.aio import AsyncConnection, connect_async
+from .client.loop import CallFailed, ConnectionEnded
+from .client.writer import Writer
+from .core.answers import (
+    Awaited,
+    CommandCancelled,
+    CopyLine,
+    Created,
+    Described,
+    DrainAccepted,
+    EvictAccepted,
+    Exists,
+    Explained,
+    GroupLine,
+    Holder,
+    HoldLine,
+    Joined,
+    Listed,
+    Located,
+    Missing,
+    MoveAccepted,
+    MoveCancelled,
+    NodeLine,
+    Pinned,
+    PrefixPinned,
+    PurgeAccepted,
+    Referred,
+    Refused,
+    Released,
+    ReplicaAccepted,
+    ReplicaDropped,
+    RequestReleased,
+    Route,
+    StatusReport,
+)
+from .core.client.calls import Done, GotGroup, PutDone
+from .core.client.state import ClientConfig, Degradation
+from .core.commands import Spec
+from .core.errors import PinfoldError, Refusal, RefusalError, WorldError
+from .core.ids import Cause, CopyId, HoldId, HoldKind, Key, Layout, MovePolicy, Reason, Role, State, Tier
+from .core.reports import TierFill
+from .core.requests import NodeStatus
+from .local import LocalCache
+from .settings.sources import ConfigError
+from .transport.base import MisuseError
+
+__all__ = [
+    "Advice", "AsyncConnection", "Awaited", "CallFailed", "Cause", "ClientConfig", "CommandCancelled", "ConfigError",
+    "Connection", "ConnectionEnded", "CopyId", "CopyLine", "Costs", "Created", "Degradation", "Described", "Done",
+    "DrainAccepted", "EvictAccepted", "Exists", "Explained", "GotGroup", "GroupLine", "HoldId", "HoldKind", "HoldLine", "Holder",
+    "Joined", "Key", "Layout", "Listed", "LocalCache", "Located", "Missing", "MisuseError", "MoveAccepted", "MoveCancelled",
+    "MovePolicy", "NodeLine", "NodeStatus", "PinfoldError", "Pinned", "PrefixPinned", "PurgeAccepted", "PutDone", "Reason",
+    "Referred", "Refusal", "RefusalError", "Refused", "Released", "ReplicaAccepted", "ReplicaDropped", "RequestReleased", "Role",
+    "Route", "Spec", "State", "StatusReport", "StoreError", "Tier", "TierError", "TierFill", "Worker", "WorldError", "Writer",
+    "advise", "connect", "connect_async",
+]  # fmt: skip
 
 __version__ = "0.1.0.dev0"

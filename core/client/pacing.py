@@ -46,15 +46,18 @@ def backoff_ms(seed: int, attempt: int, base_ms: int, max_ms: int) -> tuple[int,
 
 @define(frozen=True)
 class BreakerLimits:
-    """`failures` in a row open it; the pause starts at `pause_ms` and doubles up to `pause_max_ms`. Failures closer together
-    than `spacing_ms` count once: requests that were sent side by side time out side by side. A probe that is not answered
-    within `probe_ms` lets another one pass."""
+    """Configuration of the client's circuit breaker for each peer."""
 
     failures: int = 5
+    """Consecutive failures that open the breaker."""
     pause_ms: int = 200
+    """Initial time that the breaker stays open. Doubles each time it reopens."""
     pause_max_ms: int = 3_000
+    """Longest time that the breaker stays open."""
     spacing_ms: int = 50
+    """Failures closer together than this count once, because concurrent requests time out together."""
     probe_ms: int = 1_000
+    """Time after which an unanswered probe lets another request through."""
 
 
 @define

@@ -20,7 +20,7 @@ APART: Final = {"textual": "top"}
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run one command line (that of the process by default); the exit code (docs/exit_codes.md)."""
+    """Run one command line (that of the process by default); the exit code (docs/reference/errors.md)."""
     try:
         from .root import run
 

@@ -1,4 +1,4 @@
-"""The exit codes of the command line, and the page that lists them (`python -m pinfold.cli.exit_codes > docs/exit_codes.md`)."""
+"""Exit codes of the command line, and the text of docs/reference/errors.md."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import sys
 from importlib import import_module
 from typing import Final
 
-from ..core.errors import REFUSALS, PinfoldError, Retry
+from ..core.errors import REFUSALS, PinfoldError, RefusalError, Retry
 
 MEANINGS: Final = {
     0: "Success.",
@@ -22,53 +22,47 @@ MEANINGS: Final = {
 }
 
 MODULES: Final = (
-    "pinfold.backends.base", "pinfold.transport.base", "pinfold.core.driver", "pinfold.settings.sources",
-    "pinfold.processes.probe", "pinfold.processes.cluster", "pinfold.loops.client",
+    "pinfold.core.errors", "pinfold.loops.answer", "pinfold.settings.sources", "pinfold.settings.keys", "pinfold.backends.base",
+    "pinfold.backends.tier", "pinfold.transport.base", "pinfold.core.driver", "pinfold.processes.probe",
+    "pinfold.processes.cluster", "pinfold.metrics.page",
 )  # fmt: skip
-"""Where errors of the world are declared."""
+"""Modules that define the exceptions that users can see."""
 
-RETRIES: Final = {Retry.NEVER: "no", Retry.SAME_ID: "the same number", Retry.AFTER: "later"}
-
-
-def _errors(kind: type[PinfoldError] = PinfoldError) -> list[type[PinfoldError]]:
-    found = [kind] if "exit_code" in vars(kind) and kind is not PinfoldError else []
-    for child in kind.__subclasses__():
-        found += _errors(child)
-    return sorted(set(found), key=lambda each: (each.exit_code, each.__name__))
+RETRIES: Final = {Retry.NEVER: "no", Retry.SAME_ID: "resend", Retry.AFTER: "later"}
 
 
 def page() -> str:
-    """The whole page, in Markdown."""
-    for module in MODULES:
-        import_module(module)
+    """Return the page as Markdown."""
     lines = [
-        "# Exit codes",
+        "# Errors and exit codes",
         "",
-        "Made by `python -m pinfold.cli.exit_codes` from `core/errors.py`; a test compares.",
+        "## Exit codes",
         "",
-        "| code | meaning |",
+        "| Code | Meaning |",
         "|---|---|",
         *(f"| {code} | {meaning} |" for code, meaning in MEANINGS.items()),
         "",
-        "`DeadlineReached` is 4 where surely nothing has happened. An answer after which nobody can tell whether it happened",
-        "is 3, unless its own code is 4 or 5.",
+        "`DeadlineReached` exits with 4 if the call certainly had no effect. Any failure with an unknown outcome exits with 3,",
+        "unless its own code is 4 or 5. A traceback from the command line is a bug in pinfold.",
         "",
-        "## Answers",
+        "## Refusals",
         "",
-        "| answer | code | surely did not happen | try again | meaning |",
+        "A failed call raises `CallFailed`, whose `refusal.reason` is one of the following. Under Retry, *resend* means that the",
+        "same request, with the same sequence number, can be sent again, and *later* that a new request may succeed.",
+        "",
+        "| Reason | Exit code | Effect | Retry | Meaning |",
         "|---|---|---|---|---|",
     ]
-    for reason, info in sorted(REFUSALS.items(), key=lambda item: (item[1].exit_code, item[0])):
-        definite = "yes" if info.definite else "not known"
-        lines.append(f"| `{reason}` | {info.exit_code} | {definite} | {RETRIES[info.retry]} | {info.meaning} |")
-    lines += ["", "## Errors of the world, and of settings", "", "| error | code | raised when |", "|---|---|---|"]
-    for kind in _errors():
-        if kind.__module__ in MODULES:
-            first = " ".join((kind.__doc__ or "").split()).partition(". ")[0]
-            first = first.removeprefix("Raised when ").removeprefix("Raised ")
-            lines.append(f"| `{kind.__name__}` | {kind.exit_code} | {first.rstrip('.')} |")
-    lines += ["", "Every other error of the world is 1. A traceback is a bug of ours.", ""]
-    return "\n".join(lines)
+    for reason, info in sorted(REFUSALS.items()):
+        effect = "none" if info.definite else "unknown"
+        lines.append(f"| `{reason}` | {info.exit_code} | {effect} | {RETRIES[info.retry]} | {info.meaning} |")
+    lines += ["", "## Exceptions", "", "| Exception | Base class | Exit code | Meaning |", "|---|---|---|---|"]
+    for module in MODULES:
+        for name, kind in vars(import_module(module)).items():
+            if isinstance(kind, type) and issubclass(kind, PinfoldError) and kind.__module__ == module:
+                code = "by reason" if issubclass(kind, RefusalError) else kind.exit_code
+                lines.append(f"| `{name}` | `{kind.__bases__[0].__name__}` | {code} | {' '.join(str(kind.__doc__).split())} |")
+    return "\n".join([*lines, ""])
 
 
 if __name__ == "__main__":

@@ -14,7 +14,6 @@ import pytest
 
 from pinfold import connect
 from pinfold.cli import EXTRAS
-from pinfold.cli.exit_codes import page
 from pinfold.client.loop import CallFailed
 from pinfold.core.errors import REFUSALS, Refusal, exit_code
 from pinfold.core.ids import Key, Layout, Tier
@@ -126,10 +125,6 @@ def test_help_and_version_need_nothing(bare: Cli) -> None:
 
 
 # ---- exit codes ----------------------------------------------------------------------------------------------
-
-
-def test_the_page_of_exit_codes_is_current() -> None:
-    assert (ROOT / "docs" / "exit_codes.md").read_text() == page(), "run python -m pinfold.cli.exit_codes > docs/exit_codes.md"
 
 
 def test_an_outcome_that_is_not_known_is_3_unless_nobody_was_reached_or_somebody_newer_is_there() -> None:

@@ -17,4 +17,4 @@ def test_the_links_of_a_page_lead_somewhere(page: Path) -> None:
 
 def test_each_page_is_in_the_menu_of_the_site_once() -> None:
     listed = re.findall(r"^ +- (?:\w+: )?(\S+\.md)$", (ROOT / "mkdocs.yml").read_text(encoding="utf-8"), re.MULTILINE)
-    assert sorted(page for page in listed if not page.startswith("api/")) == [page.relative_to(ROOT).as_posix() for page in PAGES]
+    assert sorted(listed) == [page.relative_to(ROOT).as_posix() for page in PAGES]
