@@ -48,6 +48,7 @@ MAP_BYTES_MAX: Final = 64 * 1024 * 1024 * 1024
 IDENTITY_KEY: Final = b"\0identity"
 TERM_KEY: Final = b"\0term"
 OPENS_KEY: Final = b"\0opens"
+VERSIONS_KEY: Final = b"\0versions"
 FILE_KEY: Final = b"\0file"
 """The number of the file in its file system: a copy of the store has another one."""
 
@@ -139,6 +140,10 @@ class LmdbStore(MetadataStore):
         if new:
             batch[IDENTITY_KEY] = seal(IDENTITY_KEY, identity_bytes(self._identity))
             batch[TERM_KEY] = _sealed_term(0)
+        stamp = seal(VERSIONS_KEY, self._codec.stamp)
+        if self._database.get(VERSIONS_KEY) != stamp:  # one transaction: a crash leaves every record old or every record new
+            batch[VERSIONS_KEY] = stamp
+            batch.update(self._codec.migrated(self._rows()))
         outcome, failure = self._database.write(batch)
         if outcome is not Outcome.DONE:
             raise failure or StoreError(f"cannot write to the store in {self._path}")
@@ -179,8 +184,7 @@ class LmdbStore(MetadataStore):
 
     def scan(self) -> Iterator[tuple[str, Any, Any]]:
         self._database.check()
-        rows = chain.from_iterable(self._database.batches())
-        return self._codec.decode(dropwhile(lambda row: row[0][:1] == b"\0", rows))
+        return self._codec.decode(self._rows())
 
     def fence(self, term: int) -> None:
         self._database.check(writing=True)
@@ -241,6 +245,9 @@ class LmdbStore(MetadataStore):
             shutil.rmtree(partial, ignore_errors=True)
 
     # ---- inside ----------------------------------------------------------------------------------------------
+
+    def _rows(self) -> Iterator[tuple[bytes, bytes]]:
+        return dropwhile(lambda row: row[0][:1] == b"\0", chain.from_iterable(self._database.batches()))
 
     def _encode(self, writes: Sequence[Write]) -> Batch:
         """The last write of each key."""

@@ -12,6 +12,7 @@ from typing import Any, Final
 from zlib import crc32
 
 from ..core import plain
+from ..core.directory.state import RECORD_TYPES
 from ..core.plain import Plain, PlainError
 from .base import StoreDamaged, StoreLibraryMissing, StoreUnfit, StoreVersion
 from .shapes import KEY_BYTES_MAX, Key, Schema, Shapes, show
@@ -31,6 +32,9 @@ _NO_KEY: Final = bytes(KEY_BYTES_MAX + 1)
 
 Migration = Callable[[Plain], Plain]
 """The plain form of one version of a table's record to the plain form of the next; lists stand for tuples in what it gets."""
+
+MIGRATIONS: Final[Mapping[tuple[str, int], Migration]] = {(table, 6): lambda record: record for table in RECORD_TYPES}
+"""The default migrations of a directory's records. Format 7 only adds optional fields, which format 6 would take for damage."""
 
 
 def seal(key: bytes, body: bytes) -> bytes:
@@ -61,7 +65,9 @@ class RecordCodec:
         self.shapes = Shapes(schema, check=False, forms=forms)
         self._schema = schema
         self._versions = {table: versions if isinstance(versions, int) else versions.get(table, 1) for table in schema}
-        self._migrations = dict(migrations or {})
+        self._migrations = dict(migrations or (MIGRATIONS if schema == RECORD_TYPES else {}))
+        self.stamp = " ".join(f"{table}={version}" for table, version in sorted(self._versions.items())).encode()
+        """Identifies the record versions that this codec writes."""
         heads = {table: _LIST_OF_TWO + Packer(int).encode(version) for table, version in self._versions.items()}
         self._readers: dict[str, tuple[bytes, Callable[[bytes], Any]]] = {
             table: (heads[table], one.decode) for table, one in packers.items()
@@ -98,6 +104,13 @@ class RecordCodec:
             except PlainError as error:
                 raise StoreDamaged(f"the record of {table} under {show(name)} is damaged: {error}") from None
             yield table, name, record
+
+    def migrated(self, rows: Iterable[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
+        """The rows that a migration changes, with their new values. Raises as `decode`."""
+        for key, value in rows if self._migrations else ():
+            for table, _, record in self.decode([(key, value)]):
+                if (current := self.encode_value(key, table, record)) != value:
+                    yield key, current
 
     def _read_older(self, table: str, body: bytes) -> Any:
         envelope = unpacked(body)

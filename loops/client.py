@@ -38,6 +38,7 @@ from ..core.commands import Command, Unpin, Unref
 from ..core.driver import Driver
 from ..core.errors import Refusal
 from ..core.events import ClientMessage, PeerReturned, PeerUnreachable, Tick
+from ..core.evolve import evolve
 from ..core.ids import CopyId, HoldId, Peer
 from ..core.requests import HaveRead
 from ..transport.base import MisuseError, Problem, UnknownKey, WrongVersion
@@ -101,6 +102,8 @@ class ClientLoop:
         self._reads_ms = 0
         self._turned_away: set[str] = set()
         """Directories that have not let us in since somebody was heard."""
+        self._mismatches: dict[str, str] = {}
+        """The version mismatch of each server that has not responded since."""
         self.has_told = False
         """Whether a caller was answered in the last turn."""
         self._cause: BaseException | None = None
@@ -231,6 +234,7 @@ class ClientLoop:
         got = self._wire.poll(TURN_MS_MAX if due is None else max(0, min(due - clock_ms(), TURN_MS_MAX)))
         self._is_up = True
         for source, message in got:
+            self._mismatches.pop(source, None)
             if type(message) in (MESSAGES if source in self.config.directories else OF_NODE):
                 driver.handle(message if self.tracer is None else without_trace(message), clock_ms())
         for unreachable in self._wire.unreachable():
@@ -242,6 +246,8 @@ class ClientLoop:
             self._turned_away.clear()
         for problem in self._wire.take_problems():
             self.problems.append(problem)
+            if problem.kind == WrongVersion.__name__:
+                self._mismatches[problem.peer] = f"{problem.kind} at {problem.peer}: {problem.detail}"
             refusal = self._never(problem)
             if refusal is not None and problem.peer in self.config.directories:
                 self._turned_away.add(problem.peer)
@@ -351,7 +357,13 @@ class ClientLoop:
         elif isinstance(message, Done):
             answer.set_result(message)
         else:
-            answer.set_exception(CallFailed(message))
+            answer.set_exception(CallFailed(self._explained(message)))
+
+    def _explained(self, failed: Failed) -> Failed:
+        """Name a known version mismatch in a failure that would otherwise look like an outage."""
+        if not self._mismatches or failed.refusal.reason not in ("DeadlineReached", "BreakerOpen", "Unreachable", "AttemptsUsed"):
+            return failed
+        return evolve(failed, refusal=evolve(failed.refusal, detail="; ".join(self._mismatches.values()), check="version"))
 
 
 def releases(value: Any) -> list[Do]:

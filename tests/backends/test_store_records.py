@@ -139,7 +139,7 @@ def test_an_old_record_is_read_through_its_migrations() -> None:
 
 
 @pytest.mark.parametrize("table", sorted(RECORD_TYPES))
-@pytest.mark.parametrize(("version", "whose"), [(FORMAT - 1, "an older"), (FORMAT + 1, "a newer")])
+@pytest.mark.parametrize(("version", "whose"), [(5, "an older"), (FORMAT + 1, "a newer")])
 def test_a_store_of_the_core_in_another_format_is_refused_with_the_way_on(table: str, version: int, whose: str) -> None:
     other = RecordCodec({table: Old}, versions=version)
     key = other.encode_key(table, "k")

@@ -103,7 +103,7 @@ def test_lost_metadata_cost_nothing_that_nodes_and_stores_have(
 
 def test_metadata_of_another_version_say_whose_they_are(capfd: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     cli, data = in_process(capfd, ("--set", f"node.data={tmp_path / 'none'}")), tmp_path / "directory"
-    for version in (FORMAT - 1, FORMAT):
+    for version in (5, FORMAT):
         with LmdbStore(data, RECORD_TYPES, owner="directory/0", shard=0, store_id="c1", versions=version) as store:
             store.fence(1)
             store.commit([(effects.META, effects.META, Directory.blank("c1").meta)])

@@ -85,7 +85,7 @@ def test_who_has_no_key_can_say_nothing(cluster: Cluster, wires: Callable[..., A
     with ExitStack() as stack:
         dealer = stack.enter_context(zmq.Context()).socket(zmq.DEALER)
         stack.callback(dealer.close, 0)
-        turned_away = dealer.get_monitor_socket(zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL)
+        turned_away = dealer.get_monitor_socket(zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL)
         stack.callback(turned_away.close, 0)
         dealer.connect(without_key(server.address))
         dealer.send(encode(Hello("client/x", "1"), "client/x")[0])
