@@ -12,6 +12,7 @@ from attrs import define
 
 from .commands import Spec
 from .ids import CopyId, NodeName, Peer, Reason, Tier
+from .plain import added
 
 
 @define
@@ -24,6 +25,8 @@ class TierFill:
     used: int = 0
     quarantined: int = 0
     short: int = 0
+    overhead: int = added(0)
+    """Slots occupied by file headers, in addition to `used`."""
 
 
 @define

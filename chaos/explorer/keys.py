@@ -131,6 +131,8 @@ def node_key(state: NodeState) -> Key:
         ),
         tuple([(*m.copy, int(m.source), int(m.target), m.extra) for m in state.moves.values()]),
         tuple(state.pressed.values()),
+        tuple([(plain.pack(w.order), tuple([(r.token, r.blocks) for r in w.writes])) for w in state.waiting.values()]),
+        tuple([tuple(c) for c in state.promotions]),
         tuple([(*c, int(tier), u.tries) for (c, tier), u in state.unreleased.items()]),
         tuple([(*c, tuple([(int(t), n) for t, n in parts])) for c, parts in state.quarantine.items()]),
         tuple([(*c, int(reason)) for c, reason in state.failed_spills.items()]),

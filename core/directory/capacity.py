@@ -31,7 +31,7 @@ def is_count(*numbers: int) -> bool:
 
 def are_fills(tiers: tuple[TierFill, ...]) -> bool:
     """Whether a node's numbers of slots can be such."""
-    return all(is_count(fill.capacity, fill.used, fill.quarantined, fill.short) for fill in tiers)
+    return all(is_count(fill.capacity, fill.used, fill.quarantined, fill.short, fill.overhead) for fill in tiers)
 
 
 def withheld(state: DirectoryState, node: NodeName) -> int:
@@ -39,7 +39,7 @@ def withheld(state: DirectoryState, node: NodeName) -> int:
     link = state.links.get(node)
     if link is None or not link.tiers:
         return 0
-    return sum([fill.quarantined + fill.short for fill in link.tiers])
+    return sum([fill.quarantined + fill.short + fill.overhead for fill in link.tiers])
 
 
 def capacity_of(turn: Turn, place: NodeName) -> int:

@@ -24,7 +24,7 @@ from ..effects import Instance, Ready
 from ..evolve import evolve
 from ..ids import Reason
 from ..reports import Condition, InventoryEntry
-from . import freeing, guards, io, jobs, links, tiers
+from . import admission, freeing, guards, io, jobs, links, tiers
 from .state import NO_SPEC, Copy, Kind, NodeConfig, NodeState, Place, Stage, Work, new_state, place_of
 from .turn import Turn
 
@@ -58,6 +58,7 @@ class Node:
         turn = Turn(self.state, self.config, self.boot, now)
         handler(turn, event)
         if not turn.quiet:
+            admission.admit(turn)
             tiers.make_room(turn)
             links.speak(turn)
         return turn.ready(alarm_of(self.state))
@@ -144,8 +145,8 @@ def instance_unread(turn: Turn, event: events.InstanceUnread) -> None:
 # ---- orders --------------------------------------------------------------------------------------------------
 
 ORDERS: Final[dict[type, Callable[[Turn, orders.Order, Any], None]]] = {
-    orders.Reserve: jobs.take_reserve,
-    orders.Fetch: jobs.take_fetch,
+    orders.Reserve: admission.take,
+    orders.Fetch: admission.take,
     orders.Spill: jobs.take_spill,
     orders.Free: freeing.take_free,
     orders.FreeObject: freeing.take_free_object,

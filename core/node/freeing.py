@@ -95,6 +95,7 @@ def store_listed(turn: Turn, work: Work, event: StoreListed) -> None:
 def let_go(turn: Turn, copy: Copy, *, wanted: bool) -> None:
     """The copy is FREEING from now on: its job and its write end, every place retires. `wanted`: `Freed` is owed."""
     end_job(turn, copy.id)
+    turn.stop_waiting(copy.id, "Freeing", "not_freeing")
     ending = copy.ending
     if ending is not None:
         turn.refuse(ending.client, ending.token, copy.id, "Freeing", check="not_freeing")

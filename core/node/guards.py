@@ -44,6 +44,8 @@ def why_unwritable(copy: Copy | None, client: str) -> tuple[str, str]:
         return "BadRequest", "is_the_writer"
     if copy.ending is not None:
         return "Overloaded", "write_not_ending"
+    if not copy.places:
+        return "Overloaded", "has_space"
     return "", ""
 
 

@@ -76,7 +76,7 @@ def used_is_recount(state: NodeState, _config: NodeConfig) -> None:
 
 
 def two_places_are_few(state: NodeState, config: NodeConfig) -> None:
-    """CAP-1: only moving copies have slots twice, and only as many move as the slack allows."""
+    """CAP-1: only moving copies have slots twice, and only as many move as `local_moves_max` allows."""
     chosen = sum(not move.extra for move in state.moves.values())
     _must(chosen <= config.local_moves_max, "CAP-1", f"{chosen} local moves")
     if state.started:
@@ -167,6 +167,15 @@ def tables_keep_their_limits(state: NodeState, config: NodeConfig) -> None:
             _must(running, "ANSWER-1", f"the end of the write of {copy.id} waits for nothing")
 
 
+def waiting_ends(state: NodeState, config: NodeConfig) -> None:
+    """ANSWER-1: orders wait only for local moves, exactly the copies without a place wait, and parked writes are bounded."""
+    _must(not state.waiting or bool(state.moves), "ANSWER-1", "orders wait for space, but no local move runs")
+    placeless = {copy.id for copy in state.copies.values() if not copy.places and not copy.failed}
+    _must(placeless == set(state.waiting), "ANSWER-1", "the admission queue differs from the copies without a place")
+    parked = sum(len(waiting.writes) for waiting in state.waiting.values())
+    _must(parked <= config.writes_max, "ANSWER-1", "parked writes above their limit")
+
+
 def links_never_fall(before: NodeState, after: NodeState) -> None:
     """FENCE-1, EPOCH-1: over one step term and incarnation never fall, nor the number within them; fenced is final."""
     for shard, old in before.links.items():
@@ -185,7 +194,7 @@ NODE_INVARIANTS: Final[dict[str, tuple[Check, ...]]] = {
     "COPY-3": (freeing_is_final,),
     "BYTES-1": (checksums_are_the_manifests,),
     "FENCE-1": (orders_come_from_registrations,),
-    "ANSWER-1": (tables_keep_their_limits,),
+    "ANSWER-1": (tables_keep_their_limits, waiting_ends),
 }
 
 

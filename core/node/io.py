@@ -54,6 +54,9 @@ def write(turn: Turn, request: Write) -> None:
         turn.reply(request.client, Written(turn.config.name, request.token, copy.id, request.blocks), copy.id)
         return
     reason, check = why_unwritable(copy, request.client)
+    if check == "has_space":
+        _park(turn, request)
+        return
     if reason or copy is None:
         turn.deny(request, reason, check=check)
         return
@@ -83,6 +86,18 @@ def write(turn: Turn, request: Write) -> None:
             manifest=request.manifest,
         )  # fmt: skip
         turn.transfer(StoreBlocks(job, instance, copy.spec, request.blocks, request.checksums, request.data))
+
+
+def _park(turn: Turn, request: Write) -> None:
+    """Keep a write until its copy has a place (`admission.admit`)."""
+    queue = turn.state.waiting
+    waiting = queue[request.copy]
+    if any(parked.token == request.token for parked in waiting.writes):
+        turn.drop()
+    elif sum([len(each.writes) for each in queue.values()]) >= turn.config.writes_max:
+        turn.deny(request, "Overloaded", check="writes_max")
+    else:
+        queue[request.copy] = evolve(waiting, writes=(*waiting.writes, request))
 
 
 def _has_them(copy: Copy, request: Write) -> bool:
@@ -244,6 +259,7 @@ def abort_write(turn: Turn, request: AbortWrite) -> None:
         return
     if copy.ending is not None:
         turn.refuse(copy.ending.client, copy.ending.token, copy.id, "Cancelled", check="write_not_aborted")
+    turn.stop_waiting(copy.id, "Cancelled", "write_not_aborted")
     copy = turn.put(evolve(copy, ending=None, failed=copy.failed or Reason.CANCELLED))
     turn.tell(CopyFailed(copy.id, copy.failed), copy.id.shard)
     turn.reply(request.client, WriteAborted(turn.config.name, request.token, copy.id), copy.id)
@@ -309,7 +325,8 @@ def blocks_loaded(turn: Turn, work: Work, event: BlocksLoaded) -> None:
     place = place_of(copy, work.tier)
     if work.client and place is not None and place.stage is Stage.VERIFIED:
         turn.state.warmth[work.tier].move_to_end(copy.id)
-        promote(turn, copy, work.tier)
+        if not work.patient:
+            promote(turn, copy)
     if work.client and not work.patient:
         _note_read(turn, copy.id, 0 in work.blocks)
     settle(turn, work.copy)

@@ -7,7 +7,6 @@ number: if its copy is known already, the node repeats the facts about it.
 
 from __future__ import annotations
 
-from ..commands import Spec
 from ..effects import CloneInstance, Instance, StoreBlocks
 from ..events import InstanceCloned, InstanceVerified, PeerUnreachable, WorkFailed
 from ..evolve import evolve
@@ -27,31 +26,24 @@ PASSING = ("Overloaded", "NotVerified", "TierFailed")
 # ---- orders --------------------------------------------------------------------------------------------------
 
 
-def take_reserve(turn: Turn, order: Order, body: Reserve) -> None:
-    """Slots for a writer; the whole group in one tier, or `CopyFailed(NO_SPACE)`."""
-    if _is_known(turn, body.copy):
-        return
-    place = _room(turn, body.copy, body.spec, body.tier)
+def start(turn: Turn, body: Reserve | Fetch, tier: Tier | None) -> None:
+    """Allocate the whole group in `tier` for a writer or a fetch. Without a tier, report `CopyFailed(NO_SPACE)`."""
+    if isinstance(body, Fetch):
+        reachable = body.source_address or body.source in turn.config.stores
+        if len(turn.state.jobs) >= turn.config.jobs_max or not reachable:
+            _fail_at_once(turn, body, Reason.FAILED)
+            return
+    place = None if tier is None else turn.allocate(body.copy, body.spec, tier)
     if place is None:
-        _fail_at_once(turn, order, body, Reason.NO_SPACE)
-        return
-    turn.put(Copy(body.copy, body.spec, Condition.RESERVED, (place,), writer=body.writer))
+        _fail_at_once(turn, body, Reason.NO_SPACE)
+    elif isinstance(body, Reserve):
+        turn.put(Copy(body.copy, body.spec, Condition.RESERVED, (place,), writer=body.writer))
+    else:
+        _fetch(turn, body, place)
 
 
-def take_fetch(turn: Turn, order: Order, body: Fetch) -> None:
+def _fetch(turn: Turn, body: Fetch, place: Place) -> None:
     """A copy from another node (by `Read`) or from a store (by `CloneInstance`)."""
-    if _is_known(turn, body.copy):
-        return
-    if len(turn.state.jobs) >= turn.config.jobs_max:
-        _fail_at_once(turn, order, body, Reason.FAILED)
-        return
-    if not body.source_address and body.source not in turn.config.stores:
-        _fail_at_once(turn, order, body, Reason.FAILED)
-        return
-    place = _room(turn, body.copy, body.spec, body.tier)
-    if place is None:
-        _fail_at_once(turn, order, body, Reason.NO_SPACE)
-        return
     turn.put(Copy(body.copy, body.spec, Condition.RESERVED, (place,)))
     job = _new_job(turn, body)
     if body.source_address:
@@ -69,7 +61,7 @@ def take_fetch(turn: Turn, order: Order, body: Fetch) -> None:
 
 def take_spill(turn: Turn, order: Order, body: Spill) -> None:
     """An object in a store from a copy of ours. The running clone is the guard on our bytes; the object takes no slots."""
-    if _is_known(turn, body.copy):
+    if is_known(turn, body.copy):
         return
     source = turn.state.copies.get(body.source_copy)
     place = None if source is None else readable_place(source, turn.config)
@@ -97,7 +89,7 @@ def _new_job(turn: Turn, body: Fetch | Spill) -> CopyJob:
     return CopyJob(body.copy, body.manifest, deadline, body.source_copy)
 
 
-def _is_known(turn: Turn, copy_id: CopyId) -> bool:
+def is_known(turn: Turn, copy_id: CopyId) -> bool:
     """A copy id that was ordered before: no second effect; its facts are told again, should they have been lost."""
     failed = turn.state.failed_spills.get(copy_id)
     copy = turn.state.copies.get(copy_id)
@@ -117,17 +109,11 @@ def tell_again(turn: Turn, copy: Copy) -> None:
         turn.tell(done, copy.id.shard)
 
 
-def _room(turn: Turn, copy: CopyId, spec: Spec, wish: Tier) -> Place | None:
-    if len(turn.state.copies) >= turn.config.copies_max:
-        return None
-    return turn.allocate_anywhere(copy, spec, wish)
-
-
-def _fail_at_once(turn: Turn, order: Order, body: Reserve | Fetch, reason: Reason) -> None:
+def _fail_at_once(turn: Turn, body: Reserve | Fetch, reason: Reason) -> None:
     """The failure is remembered as a copy without places, until Free: an order sent again must not succeed after the
     directory may have heard of the failure."""
-    turn.tell(CopyFailed(body.copy, reason), order.shard)
-    if len(turn.state.copies) < turn.config.copies_max:
+    turn.tell(CopyFailed(body.copy, reason), body.copy.shard)
+    if body.copy in turn.state.copies or len(turn.state.copies) < turn.config.copies_max:
         turn.put(Copy(body.copy, body.spec, Condition.RESERVED, (), failed=reason))
 
 

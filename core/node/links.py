@@ -14,7 +14,7 @@ from ..requests import CopiesListed, ListCopies, NodeStat, NodeStatus
 from .allocator import count_of
 from .guards import guard_lines, peers_of, stuck_lines
 from .jobs import tell_again
-from .state import SPEC_CHARS_MAX, Copy, Link, NodeConfig, NodeState, fills, readable_place
+from .state import SPEC_CHARS_MAX, Copy, Link, NodeConfig, NodeState, readable_place
 from .tiers import hope_for_room
 from .turn import Turn
 
@@ -152,7 +152,7 @@ def _register(turn: Turn, link: Link) -> None:
     turn.send(
         link.peer,
         Register(
-            config.name, turn.boot, config.address, config.capacity, fills(turn.state), config.stores, config.group_slots,
+            config.name, turn.boot, config.address, config.capacity, turn.fills(), config.stores, config.group_slots,
             link.over, link.cluster,
         ),
     )
@@ -176,7 +176,7 @@ def _beat(turn: Turn, link: Link, *, last: bool = False) -> None:
     turn.send(
         link.peer,
         Heartbeat(
-            config.name, link.incarnation, link.term, link.number, fills(turn.state), stuck, config.address,
+            config.name, link.incarnation, link.term, link.number, turn.fills(), stuck, config.address,
             peers_of(turn.state, link.shard), last, unheard, reads,
         ),
     )
@@ -257,7 +257,7 @@ def node_stat(turn: Turn, request: NodeStat) -> None:
     jobs = tuple(f"{'fetch' if job.token else 'clone'} {job.copy} from {job.source_copy}" for job in state.jobs.values())
     answer = NodeStatus(
         turn.config.name, request.token, turn.boot, link.incarnation, link.term, link.number,
-        fills(state), len(state.copies), guard_lines(state), jobs,
+        turn.fills(), len(state.copies), guard_lines(state), jobs,
     )  # fmt: skip
     turn.reply(request.client, answer)
 

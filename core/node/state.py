@@ -14,12 +14,14 @@ from collections import OrderedDict
 from enum import IntEnum
 from typing import Final
 
-from attrs import define
+from attrs import Factory, define
 
 from ..commands import Spec
 from ..effects import Instance
 from ..ids import CopyId, GroupId, Key, Layout, NodeName, Peer, Reason, Runs, Tier
+from ..orders import Fetch, Reserve
 from ..reports import Condition, Lasting, TierFill
+from ..requests import Write
 from .allocator import Slots, new_slots
 
 SPEC_CHARS_MAX: Final = 2**20
@@ -36,8 +38,10 @@ class TierRoom:
     tier: Tier
     slots: int
     slab: bool = True
-    high_percent: int = 90
-    low_percent: int = 75
+    high_percent: int = 98
+    low_percent: int = 96
+    header_slots: int = 0
+    """Slots that each copy occupies in addition to its blocks."""
 
 
 @define(frozen=True)
@@ -64,9 +68,11 @@ class NodeConfig:
     register_ms_max: int = 5_000
     """Longest delay between registration attempts."""
     promote: bool = True
-    """Promote a copy that is read from a slow tier, if the faster tier stays below its low watermark."""
-    local_moves_max: int = 1
+    """Promote a copy that is read or prefetched from a slow tier. Colder copies are demoted to make space."""
+    local_moves_max: int = 32
     """Maximum concurrent moves between local tiers. A moving copy occupies both tiers until the source is released."""
+    local_moves_bytes: int = 64 << 20
+    """No further move between local tiers starts while this many bytes are moving."""
     move_retry_ms: int = 1_000
     """Delay after a failed move between local tiers."""
     fetch_chunk: int = 32
@@ -122,18 +128,16 @@ class NodeConfig:
 
     @property
     def capacity(self) -> int:
-        """What the directory may reserve here, in slots: the sum over the tiers, less slack (rule 11).
+        """Slots that the directory may reserve here: the sum over the tiers, less the node's reserve (rule 11).
 
-        A group of g <= G = `group_slots` slots that the directory has counted always finds one tier with room. Proof, with T
-        tiers and at most M local moves: the other copies hold at most capacity - g, and moves at most G * M more, so there are at
-        least (T - 1) * (G - 1) + g free slots. If every tier had at most g - 1 free, there would be at most T * (g - 1), which is
-        less. Only bytes that the directory no longer counts (deferred by guards, or quarantined) can take that room, and for a
-        moment those that were found bad while their copy has a spare. Spares themselves take none. (A node that is to end keeps
-        less free: it writes down what it has.)
+        A group lives in one tier, so free space that is split between tiers may be unusable. The reserve is min(G, tier size) for
+        each tier but the largest, with G = `group_slots`. If the directory has counted a group of g <= G slots and no local move
+        runs, at least g + reserve slots are free. If the group fits no smaller tier, those have at most the reserve free, so the
+        largest has g. Moves need no reserve, because an order waits for them (`admission.py`). Only slots that the directory no
+        longer counts (deferred by guards, or quarantined) can take this space.
         """
-        slack = (len(self.tiers) - 1) * (self.group_slots - 1) + self.group_slots * self.local_moves_max
-        total = sum(room.slots for room in self.tiers)
-        return total if len(self.tiers) < 2 else max(0, total - slack)
+        sizes = sorted(room.slots for room in self.tiers)
+        return sum(sizes) - sum(min(self.group_slots, size) for size in sizes[:-1])
 
 
 class Stage(IntEnum):
@@ -281,6 +285,14 @@ class LocalMove:
 
 
 @define
+class Waiting:
+    """An order that waits for local moves to free space, and the writes that have arrived for its copy."""
+
+    order: Reserve | Fetch
+    writes: tuple[Write, ...] = ()
+
+
+@define
 class Unreleased:
     """A release that failed: tried again `at`; 0 while it is being tried."""
 
@@ -357,6 +369,10 @@ class NodeState:
     scrub_at: int = 0
     started: bool = False
     fenced: bool = False
+    waiting: dict[CopyId, Waiting] = Factory(dict[CopyId, Waiting])
+    """The admission queue, oldest first."""
+    promotions: dict[CopyId, tuple[Tier, int]] = Factory(dict[CopyId, tuple[Tier, int]])
+    """Queued promotions, oldest first: the target tier and the size in slots."""
 
     def copy(self) -> NodeState:
         """An independent state: dicts are copied, records are shared because nobody changes one."""
@@ -367,7 +383,7 @@ class NodeState:
             dict(self.tokens), dict(self.moves), dict(self.pressed), dict(self.unreleased), dict(self.quarantine),
             dict(self.failed_spills), dict(self.short), dict(self.unreadable), dict(self.uncompared), dict(self.unheard),
             dict(self.reads), self.next_number, self.move_again_at, None if self.unwritten is None else list(self.unwritten),
-            self.read_back_at, self.scrub_at, self.started, self.fenced,
+            self.read_back_at, self.scrub_at, self.started, self.fenced, dict(self.waiting), dict(self.promotions),
         )  # fmt: skip
 
 

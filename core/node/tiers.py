@@ -2,8 +2,9 @@
 
     one VERIFIED place  ->  a second one FILLING beside it  ->  the second VERIFIED, the first RETIRING  ->  one place
 
-Both places count until the first is released: the slack of `NodeConfig.capacity` is for that. So a copy is moving until it has
-one place again, and at most `local_moves_max` copies move at once. A failed move costs only work.
+Both places count until the first is released, so a copy is moving until it has one place again. `local_moves_max` and
+`local_moves_bytes` bound the moves in flight. A failed move costs only work. Queued promotions and orders (`admission.py`) count
+toward a tier's fill, so demotion makes space for them.
 
 What comes up from a file stays in the file too, for memory is gone with the process: the first place becomes SPARE, not RETIRING.
 It gives its slots back, so nobody counts it, and the oldest spares are released as soon as others need that room. On its way down
@@ -12,25 +13,31 @@ the copy needs no second write if its spare is still there. A node that is asked
 
 from __future__ import annotations
 
+from itertools import islice
+
+from ..commands import Spec
 from ..effects import CloneInstance
 from ..errors import InvariantViolation
 from ..events import EndAsked, InstanceCloned, WorkFailed
 from ..evolve import evolve
-from ..ids import CopyId, Reason, Tier, slots_of
+from ..ids import SLOT_BYTES, CopyId, Reason, Tier, slots_of
 from ..reports import Condition, TierChanged
 from .allocator import count_of, give
 from .freeing import place_is_bad, settle, step_down
 from .guards import stays
-from .state import Copy, Kind, LocalMove, NodeState, Place, Stage, TierRoom, Work, place_of, spare_of
+from .state import Copy, Kind, LocalMove, NodeState, Place, Stage, TierRoom, Work, place_of, readable_place, spare_of
 from .turn import Turn
 
 CANDIDATES_MAX = 64
 """How many copies, from the coldest, are tried when one has to go down. Guarded ones, and ones that fit nowhere, are skipped."""
 
+PROMOTIONS_MAX = 4_096
+"""Length of the promotion queue. Further requests are ignored."""
+
 
 def make_room(turn: Turn) -> None:
-    """Start demotions while a tier is pressed. Called at the end of each step that changed something."""
-    state, config = turn.state, turn.config
+    """Start the moves that are due. Called at the end of each step that changed something."""
+    state = turn.state
     for tier in state.spares:
         _make_way(turn, tier)
     if state.fenced:
@@ -38,12 +45,43 @@ def make_room(turn: Turn) -> None:
     if state.unwritten is not None:
         _write_down(turn, state.unwritten)
         return
-    for index, room in enumerate(config.tiers[:-1]):
-        if not _is_pressed(turn, room) or state.move_again_at > turn.now:
-            continue
-        while len(state.moves) < config.local_moves_max and _is_pressed(turn, room):
-            if not _demote_one(turn, room, config.tiers[index + 1 :]):
+    _start_promotions(turn)
+    demote(turn)
+    if not state.moves:
+        state.promotions.clear()  # nothing could be demoted for them
+
+
+def _may_move(turn: Turn) -> bool:
+    """Whether one more local move may start."""
+    state, config = turn.state, turn.config
+    if state.fenced or state.unwritten is not None or state.move_again_at > turn.now:
+        return False
+    if len(state.moves) >= config.local_moves_max:
+        return False
+    return sum([state.copies[copy].spec.slots for copy in state.moves]) * SLOT_BYTES < config.local_moves_bytes
+
+
+def demote(turn: Turn) -> None:
+    """Start demotions from each tier that is under pressure."""
+    rooms = turn.config.tiers
+    for index, room in enumerate(rooms[:-1]):
+        while _may_move(turn) and _is_pressed(turn, room):
+            if not _demote_one(turn, room, rooms[index + 1 :]):
                 break
+
+
+def can_hold(turn: Turn, spec: Spec, tier: Tier) -> bool:
+    """Whether demotion may make space in `tier` for this group: alone, it would stay within the low watermark."""
+    for room in turn.config.tiers[:-1]:
+        if room.tier is tier:
+            return turn.allows(spec, tier) and spec.slots * 100 <= room.low_percent * room.slots
+    return False
+
+
+def is_draining(state: NodeState, tier: Tier) -> bool:
+    """Whether running I/O is moving a copy out of `tier`. A move held up by a guard or a failed release does not count."""
+    moves = state.moves
+    return any(work.copy in moves and moves[work.copy].source is tier for work in state.works.values())
 
 
 def end_asked(turn: Turn, _event: EndAsked) -> None:
@@ -81,6 +119,7 @@ def _write_down(turn: Turn, unwritten: list[CopyId]) -> None:
         for tier in state.spares:
             slots = state.slots[tier]
             room = slots.room - slots.spare - state.short.get(tier, 0)
+            room -= _headers(turn, tier, len(state.spares[tier]) + len(state.moves) + 1)
             if room >= copy.spec.slots and _start(turn, copy, place, tier, extra=True):
                 break
         else:
@@ -94,7 +133,7 @@ def _is_pressed(turn: Turn, room: TierRoom) -> bool:
     """Above high, or on the way from high to low. Slots that are leaving already don't press."""
     state = turn.state
     leaving = sum(state.copies[move.copy].spec.slots for move in state.moves.values() if move.source == room.tier)
-    staying = (state.slots[room.tier].used - leaving) * 100
+    staying = (state.slots[room.tier].used - leaving + _demand(turn, room.tier)) * 100
     pressed = state.pressed[room.tier]
     if staying > room.high_percent * room.slots:
         pressed = True
@@ -105,20 +144,36 @@ def _is_pressed(turn: Turn, room: TierRoom) -> bool:
     return pressed
 
 
+def _demand(turn: Turn, tier: Tier) -> int:
+    """Slots that the next batch of queued orders, or else of promotions, needs in `tier`."""
+    state, batch = turn.state, turn.config.local_moves_max
+    if state.waiting:
+        orders = [waiting.order for waiting in islice(state.waiting.values(), batch)]
+        return sum([order.spec.slots for order in orders if order.tier is tier and can_hold(turn, order.spec, tier)])
+    return sum([slots for target, slots in islice(state.promotions.values(), batch) if target is tier])
+
+
+def _headers(turn: Turn, tier: Tier, more: int) -> int:
+    """Slots for the headers of the readable copies in `tier`, and of `more` others."""
+    each = next(room.header_slots for room in turn.config.tiers if room.tier is tier)
+    return each * (len(turn.state.warmth[tier]) + more)
+
+
 def _demote_one(turn: Turn, room: TierRoom, slower: tuple[TierRoom, ...]) -> bool:
     state = turn.state
-    for seen, copy_id in enumerate(state.warmth[room.tier]):
-        if seen >= CANDIDATES_MAX:
-            break
+    free = {each.tier: state.slots[each.tier].room - _headers(turn, each.tier, len(state.moves) + 1) for each in slower}
+    for copy_id in islice(state.warmth[room.tier], CANDIDATES_MAX + len(state.moves)):
+        if (copy_id, room.tier) in state.touched:
+            continue
         copy = state.copies[copy_id]
         place, spare = place_of(copy, room.tier), spare_of(copy)
-        if place is None or (copy_id, room.tier) in state.touched or len(copy.places) > (1 if spare is None else 2):
+        if place is None or len(copy.places) > (1 if spare is None else 2):
             continue
         if spare is not None:
             step_down(turn, copy, place, spare)
             return True
-        for target in slower:
-            if _start(turn, copy, place, target.tier):
+        for tier, slots in free.items():
+            if copy.spec.slots <= slots and _start(turn, copy, place, tier):
                 return True
     return False
 
@@ -127,7 +182,7 @@ def _make_way(turn: Turn, tier: Tier) -> None:
     """Release the oldest spares of `tier` whose room others have taken, or the medium does not have."""
     state = turn.state
     spares, short = state.spares.get(tier), state.short.get(tier, 0)
-    while spares and state.slots[tier].spare + short > state.slots[tier].room:
+    while spares and state.slots[tier].spare + short + _headers(turn, tier, len(spares)) > state.slots[tier].room:
         copy = state.copies[next(iter(spares))]
         spare = spare_of(copy)
         if spare is None:
@@ -136,23 +191,30 @@ def _make_way(turn: Turn, tier: Tier) -> None:
         settle(turn, copy.id)
 
 
-def promote(turn: Turn, copy: Copy, tier: Tier) -> None:
-    """After a read from `tier`: bring the copy to the fastest tier that stays below its low watermark with it."""
-    state, config = turn.state, turn.config
-    copy = state.copies[copy.id]
-    place = place_of(copy, tier)
-    if not config.promote or state.fenced or state.unwritten is not None or place is None or len(copy.places) != 1:
+def promote(turn: Turn, copy: Copy) -> None:
+    """Queue a copy for promotion to the fastest tier that can hold it."""
+    place = readable_place(copy, turn.config)
+    if place is None or not turn.config.promote or len(turn.state.promotions) >= PROMOTIONS_MAX:
         return
-    if len(state.moves) >= config.local_moves_max or state.move_again_at > turn.now:
-        return
-    if stays(state, copy.id):
-        return
-    for room in config.tiers:
-        if room.tier == tier:
+    for room in turn.config.tiers:
+        if room.tier is place.instance.tier:
             return
-        after = state.slots[room.tier].used + copy.spec.slots
-        if after * 100 <= room.low_percent * room.slots and _start(turn, copy, place, room.tier):
+        if can_hold(turn, copy.spec, room.tier):
+            turn.state.promotions[copy.id] = (room.tier, copy.spec.slots)
             return
+
+
+def _start_promotions(turn: Turn) -> None:
+    """Start queued promotions while they fit. Waiting orders get free space first."""
+    state = turn.state
+    while state.promotions and not state.waiting and _may_move(turn):
+        copy_id, (tier, _) = next(iter(state.promotions.items()))
+        copy = state.copies.get(copy_id)
+        if copy is not None and copy.condition is Condition.VERIFIED and len(copy.places) == 1:
+            place = copy.places[0]
+            if place.instance.tier > tier and not stays(state, copy_id) and not _start(turn, copy, place, tier):
+                return
+        del state.promotions[copy_id]
 
 
 def _start(turn: Turn, copy: Copy, source: Place, tier: Tier, *, extra: bool = False) -> bool:
@@ -228,15 +290,19 @@ def fell_short(turn: Turn, work: Work) -> None:
     state = turn.state
     slots = state.slots.get(work.tier)
     if slots is not None:
-        others = slots.used + slots.spare - _size(turn, work)
-        _set(turn, work.tier, max(state.short.get(work.tier, 0), slots.capacity - others))
+        writing = {other.copy: other for other in (*state.works.values(), work) if other.tier is work.tier}
+        unwritten = sum([_size(turn, other) for other in writing.values() if other is work or other.kind is Kind.CLONE])
+        others = slots.used + slots.spare + _headers(turn, work.tier, 0) - unwritten
+        _set(turn, work.tier, max(state.short.get(work.tier, 0), slots.capacity - others), leave=_size(turn, work))
 
 
 def hope_for_room(turn: Turn) -> None:
     """Media below the fastest one that were short are tried again. What the directory gives a node that is short may all lie in
-    its memory, and then nothing is ever written below."""
+    its memory, and then nothing is ever written below. The fastest is offered again up to the largest group."""
     for room in turn.config.tiers[1:]:
         _set(turn, room.tier, 0)
+    for tier, short in tuple(turn.state.short.items()):
+        _set(turn, tier, short, leave=turn.config.group_slots)
 
 
 def had_room(turn: Turn, work: Work) -> None:
@@ -257,11 +323,12 @@ def _size(turn: Turn, work: Work) -> int:
     return count_of(place.slots) if place is not None else 0
 
 
-def _set(turn: Turn, tier: Tier, short: int) -> None:
-    """Note `short` slots for `tier`. Room for the largest group is always left, or nobody would ever try again."""
+def _set(turn: Turn, tier: Tier, short: int, leave: int = 0) -> None:
+    """Note `short` slots for `tier`. The node keeps offering `leave` slots, so that the medium is tried again."""
     state, config = turn.state, turn.config
     elsewhere = sum([count for other, count in state.short.items() if other is not tier])
-    kept = max(0, min(short, config.capacity - config.group_slots - elsewhere))
+    total = sum([room.slots for room in config.tiers])
+    kept = max(0, min(short, (config.capacity - leave) * total // max(1, config.capacity) - elsewhere))
     if kept != state.short.get(tier, 0):
         turn.heartbeat = True
         if kept:

@@ -13,10 +13,10 @@ from ..effects import Instance, Ready, Reply, Send, Transfer
 from ..errors import InvariantViolation, Refusal
 from ..evolve import evolve
 from ..ids import NO_COPY, CopyId, NodeName, Peer, Tier
-from ..reports import Fact, Lasting, Report
+from ..reports import Fact, Lasting, Report, TierFill
 from ..requests import Let, ListCopies, NodeAnswer, NodeRefused, NodeRequest, NodeStat
 from .allocator import take
-from .state import Copy, Kind, Link, NodeConfig, NodeState, Place, Stage, Work, place_of
+from .state import Copy, Kind, Link, NodeConfig, NodeState, Place, Stage, Work, fills, place_of
 
 NO_PEER: Final = Peer("")
 NO_STORE: Final = NodeName("")
@@ -100,6 +100,19 @@ class Turn:
     def ready(self, alarm: int | None) -> Ready:
         return Ready((), tuple(self._sends), tuple(self._transfers), tuple(self._replies), alarm)
 
+    def fills(self) -> tuple[TierFill, ...]:
+        """The tiers as reported to the directory, which subtracts `short` and `overhead` from the node's capacity.
+
+        That capacity already excludes the reserve. `short` is scaled accordingly, or the reserve for a large configured disk
+        could exceed a small real one.
+        """
+        config, warmth = self.config, self.state.warmth
+        total = max(1, sum(room.slots for room in config.tiers))
+        return tuple(
+            evolve(fill, short=-(-fill.short * config.capacity // total), overhead=room.header_slots * len(warmth[room.tier]))
+            for fill, room in zip(fills(self.state), config.tiers, strict=True)
+        )
+
     # ---- records ---------------------------------------------------------------------------------------------
 
     def number(self) -> int:
@@ -133,30 +146,30 @@ class Turn:
         places = tuple([place if old.instance.tier == tier else old for old in copy.places])
         return self.put(evolve(copy, places=places))
 
+    def allows(self, spec: Spec, tier: Tier) -> bool:
+        """Whether this node has `tier`, and the group's tenant may use it."""
+        if tier is Tier.DRAM and self.config.tenant not in ("", spec.key.tenant):
+            return False
+        return tier in self.state.slots
+
+    def fits(self, spec: Spec, tier: Tier) -> bool:
+        """Whether `allocate` would succeed."""
+        return self.allows(spec, tier) and spec.slots <= self.state.slots[tier].room
+
     def allocate(self, copy: CopyId, spec: Spec, tier: Tier) -> Place | None:
         """A FILLING place in `tier`, or None: not a tier of ours, or not one for this tenant, or no room."""
-        slots = self.state.slots.get(tier)
-        if tier is Tier.DRAM and self.config.tenant not in ("", spec.key.tenant):
-            return None
-        taken = None if slots is None else take(slots, spec.slots)
+        taken = take(self.state.slots[tier], spec.slots) if self.allows(spec, tier) else None
         if taken is None:
             return None
         self.state.slots[tier], numbers = taken
         slab = next(room.slab for room in self.config.tiers if room.tier == tier)
         return Place(Instance(copy, tier, numbers if slab else ()), numbers, Stage.FILLING)
 
-    def allocate_anywhere(self, copy: CopyId, spec: Spec, wish: Tier) -> Place | None:
-        """The whole group in one tier: the wish first, then the others, fastest first. A tier that was wished for in vain is
-        pressed: else large groups would pass by it for ever, and what nobody reads would stay."""
-        if spec.slots > self.config.group_slots:
-            return None  # the slack of `NodeConfig.capacity` is made for groups up to that size
-        place = self.allocate(copy, spec, wish)
-        if place is None and wish in self.state.pressed:
-            self.state.pressed[wish] = True
-        for room in self.config.tiers:
-            if place is None and room.tier != wish:
-                place = self.allocate(copy, spec, room.tier)
-        return place
+    def stop_waiting(self, copy: CopyId, reason: str, check: str) -> None:
+        """Remove a copy from the admission queue and refuse its parked writes."""
+        waiting = self.state.waiting.pop(copy, None)
+        for request in waiting.writes if waiting is not None else ():
+            self.refuse(request.client, request.token, copy, reason, check=check)
 
     # ---- byte work -------------------------------------------------------------------------------------------
 

@@ -149,8 +149,8 @@ class NodeSettings:
     ephemeral: bool = _key(
         Kind.FLAG, NODE.ephemeral, "treat a disk without an ownership marker as new rather than unmounted (ephemeral disks)"
     )
-    high_percent: int = _key(Kind.COUNT, 90, "tier usage above which the coldest copies are demoted", low=1, high=100)
-    low_percent: int = _key(Kind.COUNT, 75, "tier usage at which demotion stops", low=0, high=100)
+    high_percent: int = _key(Kind.COUNT, 98, "tier usage above which the coldest copies are demoted", low=1, high=100)
+    low_percent: int = _key(Kind.COUNT, 96, "tier usage at which demotion stops", low=0, high=100)
     stop_limit_ms: int = _key(
         Kind.DURATION, NODE.stop_ms, "time allowed for flushing memory to SSD on shutdown; 0 disables the flush",
         high=DAY_MS,
@@ -219,7 +219,7 @@ class Settings:
         """
         node = self.node
         rooms = tuple(
-            TierRoom(tier, size // SLOT_BYTES, slab, node.high_percent, node.low_percent)
+            TierRoom(tier, size // SLOT_BYTES, slab, node.high_percent, node.low_percent, header_slots=0 if slab else 1)
             for tier, size, slab in (
                 (Tier.HBM, node.hbm_bytes, True), (Tier.DRAM, node.dram_bytes, True), (Tier.SSD, node.ssd_bytes, False)
             )
@@ -261,7 +261,7 @@ GROUP_BYTES: Final = 512 * 2**20
 
 
 def largest_group(told_bytes: int, rooms: tuple[TierRoom, ...]) -> int:
-    """In slots: what was told, or what costs a node at most an eighth of its room. A single tier needs no room for moves."""
+    """In slots: what was told, or what costs a node a sixteenth of its room as reserve. A single tier needs no reserve."""
     slots = [room.slots for room in rooms]
     if told_bytes:
         return max(1, told_bytes // SLOT_BYTES)

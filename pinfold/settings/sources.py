@@ -297,15 +297,21 @@ def load(
                 raise ConfigError(f"store {name!r} needs a path: set stores.{name}.path")
             values[path] = gathered.values.get(path, key.default)
             origins[path] = gathered.origins.get(path, "default")
+    if gathered.stores and origins["directory.spill"] == "default":
+        values["directory.spill"] = True
+    for low, high in _WATERMARKS:
+        if origins[low] == "default" and values[low] >= values[high]:  # keep the default distance below a lowered high watermark
+            values[low] = max(0, values[high] - (key_at(high).default - key_at(low).default))
     _check(values, origins)
     return Config(_build(values, list(gathered.stores)), values, origins)
 
 
 # ---- what must fit together ----------------------------------------------------------------------------------
 
+_WATERMARKS: Final = (("directory.low", "directory.high"), ("node.low_percent", "node.high_percent"))
+
 _RISING: Final = (
-    ("directory.low", "directory.high"),
-    ("node.low_percent", "node.high_percent"),
+    *_WATERMARKS,
     ("directory.session_lease_min", "directory.session_lease_max"),
     ("directory.shard", "directory.shards"),
     ("node.heartbeat", "directory.node_lease"),

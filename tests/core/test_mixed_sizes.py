@@ -29,9 +29,9 @@ def churn(puts: int) -> tuple[list[str], float]:
     refused: list[str] = []
     whole = jobs._fail_at_once
 
-    def fail(turn: Any, order: Any, body: Any, reason: Any) -> None:
+    def fail(turn: Any, body: Any, reason: Any) -> None:
         refused.append(f"{reason.name} of {body.spec.slots} slots, {turn.state.slots[Tier.DRAM].room} were free")
-        whole(turn, order, body, reason)
+        whole(turn, body, reason)
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(jobs, "_fail_at_once", fail)

@@ -88,14 +88,26 @@ def test_each_write_that_succeeds_takes_its_own_slots_off_and_room_that_is_used_
     assert world.used(Tier.SSD) == 20
 
 
-def test_the_largest_group_is_always_left_so_that_somebody_tries_again() -> None:
+def test_a_full_disk_offers_the_failed_size_and_later_the_largest_group() -> None:
     world = disk()
     refuse(world, 1)
+    assert short_of(world) == 20 - 2
+    world.tick(world.node.config.inventory_ms)
     assert short_of(world) == 20 - 4
     world.complete_all()
     for number in range(2, 10):
         world.put(copy_id(number), f"g{number}")
     assert short_of(world) == 0
+
+
+def test_a_node_smaller_than_its_largest_group_reports_what_it_can_hold():
+    world = NodeWorld(config_of(dram=16, ssd=800, group_slots=50))
+    world.register()
+    for number in range(1, 8):
+        world.put(copy_id(number), "g")
+    world.complete(world.work(CloneInstance))
+    world.fail(world.work(CloneInstance), Reason.NO_SPACE)
+    assert world.node.config.capacity - told(world)[-1] == 17  # 16 in DRAM and 2 on disk, less the scaled reserve
 
 
 def test_a_move_between_tiers_finds_out_too() -> None:
@@ -168,6 +180,15 @@ def test_room_that_is_short_is_not_given_away(short: int) -> None:
     world.beat(N2)
     beat(world, short)
     assert world.create("B", N1).node == (N2 if short else N1)
+
+
+def test_file_headers_start_eviction():
+    world = World(N1, capacity=100)
+    first = [world.put(f"g{number}") for number in range(60)]
+    fill = reports.TierFill(Tier.SSD, 100, 60, overhead=60)
+    world.step(reports.Heartbeat(N1, world.incarnation(N1), world.state.meta.term, world.state.numbers[N1], (fill,)))
+    world.tick()
+    assert world.role(first[0]) is not Role.AUTHORITATIVE
 
 
 def test_a_held_copy_is_not_evicted_for_it() -> None:

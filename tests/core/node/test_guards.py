@@ -107,6 +107,7 @@ def test_a_slot_is_not_reused_under_a_guard(world: NodeWorld) -> None:
     world.refused(acquire(token="new"), "Freeing")
     for number in range(2, 6):
         world.put(copy_id(number), f"other{number}")
+        world.complete_all()
         assert [world.bytes[Tier.DRAM, slot] for slot in slots] == [content("a", 0), content("a", 1)]
     world.tick(10_000_000)
     assert not world.running(ReleaseInstance)

@@ -1,6 +1,7 @@
 """Moves between a node's own tiers (rule 12): the new place first, the old one under guards, the copy id as it was."""
 
 import pytest
+from attrs import evolve
 
 from pinfold.core import events, orders, reports, requests
 from pinfold.core.effects import CloneInstance, Instance, LoadBlocks, ReleaseInstance, StoreBlocks
@@ -13,9 +14,9 @@ from tests.node_world import READER, NodeWorld, config_of, content, copy_id, man
 C1, C2, C3, C4 = (copy_id(number) for number in range(1, 5))
 
 
-def pressed() -> NodeWorld:
+def pressed(**config) -> NodeWorld:
     """Four copies of two blocks in eight DRAM slots: the high watermark (six) is passed, and a clone waits."""
-    world = NodeWorld()
+    world = NodeWorld(config_of(**config))
     world.register()
     for number in range(1, 5):
         world.put(copy_id(number), str(number))
@@ -29,7 +30,7 @@ def tiers(world: NodeWorld, copy: object) -> list[Tier]:
 def test_above_high_the_coldest_go_down_until_low() -> None:
     world = pressed()
     assert world.work(CloneInstance).source.copy == C1
-    assert len(world.works) == 1  # one at a time
+    assert len(world.works) == 2
     world.complete_all()
     assert [tiers(world, copy) for copy in (C1, C2, C3, C4)] == [[Tier.SSD]] * 2 + [[Tier.DRAM]] * 2
     assert [f for f in world.facts() if isinstance(f, TierChanged)] == [
@@ -113,7 +114,7 @@ def test_a_free_during_a_local_move_frees_both_places() -> None:
 
 
 def test_a_failed_move_costs_nothing_and_is_tried_later() -> None:
-    world = pressed()
+    world = pressed(local_moves_max=1)
     world.fail(world.work(CloneInstance), Reason.FAILED)
     world.complete(world.work(ReleaseInstance))
     assert tiers(world, C1) == [Tier.DRAM]
@@ -142,8 +143,47 @@ def test_a_read_from_a_slow_tier_brings_the_copy_back_where_there_is_room() -> N
     assert (clone.source.tier, clone.target.tier) == (Tier.SSD, Tier.DRAM)
     world.complete_all()
     assert world.read(C1).tier is Tier.DRAM
-    world.read(C2)  # with it DRAM would be above its low watermark
+
+
+@pytest.mark.parametrize("limit", [{"local_moves_max": 1}, {"local_moves_bytes": 8_192}, {"local_moves_bytes": 1}])
+def test_moves_in_flight_are_bounded(limit):
+    world = pressed(**limit)
+    assert len(world.works) == 1
+    world.complete_all()
+    assert world.used(Tier.DRAM) == 4
+
+
+@pytest.mark.parametrize("high", [98, 100])
+def test_hot_copies_return_to_a_full_node_at_the_second_read(high):
+    world = NodeWorld(config_of(tiers=(TierRoom(Tier.DRAM, 32, high_percent=high), TierRoom(Tier.SSD, 64, slab=False))))
+    world.register()
+    copies = [copy_id(number + 1) for number in range(world.node.config.capacity // 2)]
+    for copy in copies:
+        world.reserve(copy, "g")
+        world.step(evolve(write_of(copy, "g"), manifest=manifest_of("g")))
+        world.complete_all()
+    assert {world.read(copy).tier for copy in copies[:12]} == {Tier.SSD}
+    world.complete_all()
+    assert {world.read(copy).tier for copy in copies[:12]} == {Tier.DRAM}
+
+
+def test_a_fetch_by_another_node_does_not_promote():
+    world = pressed()
+    world.complete_all()
+    world.do(evolve(read_of(C1), patient=True))
     assert not world.works
+
+
+def test_file_headers_count_toward_the_tier_limit():
+    rooms = (TierRoom(Tier.DRAM, 8, high_percent=1, low_percent=0), TierRoom(Tier.SSD, 8, slab=False, header_slots=1))
+    world = NodeWorld(config_of(tiers=rooms))
+    world.register()
+    for number in range(1, 8):
+        world.put(copy_id(number), "g", 1)
+    world.complete_all()
+    world.tick(1_000)
+    disk = world.messages(reports.Heartbeat)[-1].tiers[1]
+    assert (disk.used, disk.overhead) == (4, 4)
 
 
 @pytest.mark.parametrize(("tenant", "there"), [("t", [Tier.DRAM]), ("another", [Tier.SSD])])
@@ -211,7 +251,7 @@ def test_on_its_way_down_a_copy_with_a_spare_is_not_written_again() -> None:
     world = brought_up(C1)
     for number in range(2, 5):
         world.put(copy_id(number), str(number))
-    assert not world.running(CloneInstance)
+    assert [work.source.copy for work in world.running(CloneInstance)] == [C2]
     world.complete_all()
     assert stages(world, C1) == {Tier.SSD: Stage.VERIFIED}
     assert TierChanged(C1, Tier.SSD) in world.facts()
@@ -354,8 +394,6 @@ def test_a_tier_that_is_wished_for_in_vain_makes_room() -> None:
     for number in (1, 2):
         world.put(copy_id(number), str(number), 3)
     assert world.used(Tier.DRAM) == 6
-    world.put(copy_id(3), "3", 3)
-    assert tiers(world, C3) == [Tier.SSD]
+    world.reserve(C3, "3", 3)
     world.complete_all()
-    world.put(C4, "4", 3)
-    assert tiers(world, C4) == [Tier.DRAM]
+    assert tiers(world, C3) == [Tier.DRAM]

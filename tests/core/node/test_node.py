@@ -126,12 +126,16 @@ def test_a_group_above_the_named_size_has_no_room(world: NodeWorld) -> None:
 def test_what_the_directory_may_reserve_always_fits_whole() -> None:
     """CAP-1: groups of up to four slots that sum to the declared capacity, in the worst order, during a local move."""
     config = config_of(dram=8, ssd=8)
-    assert config.capacity == 16 - 3 - 4
-    for sizes in ((1, 1, 1, 3, 3), (3, 3, 3), (1, 4, 4), (4, 4, 1), (2, 3, 4)):
+    assert config.capacity == 16 - 4
+    for sizes in ((1, 1, 1, 3, 3, 3), (3, 3, 3, 3), (1, 4, 4, 3), (4, 4, 4), (2, 3, 3, 4)):
         world = NodeWorld(config)
         world.register()
         for number, size in enumerate(sizes, 1):
-            world.put(copy_id(number), str(number), size)
+            world.reserve(copy_id(number), "g", size)
+            world.do(write_of(copy_id(number), "g", range(size)))
+            world.do(requests.EndWrite(WRITER, "end", copy_id(number), manifest_of("g", size)))
+        world.complete_all()
+        assert world.used(Tier.DRAM) + world.used(Tier.SSD) == config.capacity
         assert sum(sizes) == config.capacity
         assert not [fact for fact in world.facts() if isinstance(fact, CopyFailed)]
 
