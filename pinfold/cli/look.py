@@ -67,7 +67,8 @@ def status(given: Given, node: str, during: int) -> None:
                 seen = since(figures(caller, report), seen)
             gone = steps(seen)
             silent = [line.node for line in report.nodes if line.alive and not line.store and f"{NODE}/{line.node}" not in seen]
-            speed = {"hit_rate": hit_rate(seen), "silent": silent, "slowest": slowest(gone), "steps": gone}
+            speed: dict[str, object] = {"hit_rate": hit_rate(seen), "silent": silent, "slowest": slowest(gone), "steps": gone}
+            speed["reserve_bytes"] = {line.node: _reserve(line) * SLOT_BYTES for line in report.nodes if not line.store}
             given.data(plain(report) | speed, lambda: _status_lines(report, _speed_lines(hit_rate(seen), silent, gone)))
             return
         address = next((line.address for line in report.nodes if line.node == node and not line.store), None)
@@ -100,10 +101,10 @@ def _status_lines(report: answers.StatusReport, speed: list[str]) -> list[str]:
     lines += [OPEN] if counters.get("process.without_keys") else []
     for line in report.nodes:
         standing = "store" if line.store else standing_of(line.alive, line.ready, line.draining)
-        tiers = " ".join(f"{fill.tier.name} {_room(fill.used, fill.capacity)}" for fill in line.tiers)
+        tiers = " ".join(f"{fill.tier.name} {_room(fill.used + fill.overhead, fill.capacity)}" for fill in line.tiers)
         fill = f"{_room(line.used, line.capacity)} in {line.copies} copies"
-        kept = sum(fill.capacity for fill in line.tiers) - line.capacity
-        tiers += f" ({about_size(kept * SLOT_BYTES)} reserved for tier moves)" if kept > 0 else ""
+        kept = _reserve(line)
+        tiers += f" ({about_size(kept * SLOT_BYTES)} reserve)" if kept > 0 else ""
         lines.append(f"{line.node:12} {standing:9} {fill}  {tiers}  {line.address}".rstrip())
         lacking = [(fill.tier.name, about_size(fill.short * SLOT_BYTES)) for fill in line.tiers if fill.short]
         lines += [f"{'':12} short     the {tier} disk is {size} short of its configured capacity" for tier, size in lacking]
@@ -112,6 +113,10 @@ def _status_lines(report: answers.StatusReport, speed: list[str]) -> list[str]:
         used, quota = (about_size(counters[f"{TENANT}{what}.{tenant}"]) for what in ("used", "room"))
         lines.append(f"{tenant:12} tenant    {used}/{quota}")
     return lines + speed + [f"{name} {value}" for name, value in report.counters if "/" not in name]
+
+
+def _reserve(line: answers.NodeLine) -> int:
+    return max(0, sum(fill.capacity for fill in line.tiers) - line.capacity)
 
 
 def _room(used: int, capacity: int) -> str:

@@ -144,7 +144,7 @@ class NodeSettings:
     )
     ssd_bytes: int = _key(Kind.SIZE, 8 * 2**30, "capacity of the SSD tier; 0 disables it")
     group_bytes: int = _key(
-        Kind.SIZE, 0, "maximum group size; twice this is kept free for tier moves. 0: a sixteenth of capacity, up to 512MiB"
+        Kind.SIZE, 0, "maximum group size; also the reserve of a two-tier node. 0: a sixteenth of capacity, up to 512MiB"
     )
     ephemeral: bool = _key(
         Kind.FLAG, NODE.ephemeral, "treat a disk without an ownership marker as new rather than unmounted (ephemeral disks)"

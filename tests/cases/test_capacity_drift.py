@@ -235,7 +235,7 @@ def test_c66_capacity_what_has_two_places_is_counted_twice_and_what_is_shared_by
             assert sum([page.bit_count() for page in tier.free]) + tier.used == tier.capacity
         if not node.works:
             break
-        assert node.running(CloneInstance) or len(node.works) == 1
+        assert node.running(CloneInstance) or len(node.works) == len(node.node.state.moves)
         node.complete(next(iter(node.works.values())))
     assert node.used(Tier.SSD) > 0
 

@@ -110,7 +110,7 @@ def test_c67_lost_wakeup_no_duty_of_the_house_depends_on_new_work() -> None:
         node.put(copy_id(number), str(number))
     node.complete(node.work(CloneInstance))
     assert node.facts()[-1] == TierChanged(C1, Tier.SSD)
-    assert not node.node.state.touched
+    assert C1 not in [copy for copy, _ in node.node.state.touched]
     node.complete(node.work(ReleaseInstance))
     assert node.running(CloneInstance)  # still above the low mark: the next one goes down
     node.complete_all()

@@ -3,6 +3,8 @@
 import random
 from pathlib import Path
 
+from attrs import evolve
+
 from pinfold.backends.blockfile import geometry
 from pinfold.backends.ssd import SsdTier
 from pinfold.backends.tier import TierFull
@@ -116,8 +118,7 @@ def test_c31_migrate_race_copies_between_tiers_wait_for_slots_and_not_for_names(
             elif word < 0.9 and len(names) < 6:
                 names[step + 1] = f"g{step}"
                 node.reserve(copy_id(step + 1), f"g{step}", 1, Tier.HBM)
-                node.do(write_of(copy_id(step + 1), f"g{step}", (0,)))
-                node.do(requests.EndWrite(WRITER, f"e{step}", copy_id(step + 1), manifest_of(f"g{step}", 1)))
+                node.do(evolve(write_of(copy_id(step + 1), f"g{step}", (0,)), manifest=manifest_of(f"g{step}", 1)))
             elif len(names) > 4:
                 gone = chance.choice(sorted(names))
                 del names[gone]

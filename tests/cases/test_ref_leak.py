@@ -13,14 +13,14 @@ from pinfold.core.node.allocator import count_of
 from pinfold.testing import make_sample
 from tests.cases.story import free_all, freed_of, pin_and_unpin, settle, used
 from tests.directory_world import N1, N2, STORE, World, id_of
-from tests.node_world import NodeWorld, content, copy_id, manifest_of, spec_of
+from tests.node_world import NodeWorld, config_of, content, copy_id, manifest_of, spec_of
 
 C1, C5 = copy_id(1), copy_id(5)
 
 
 def pressed(copies: int = 4) -> NodeWorld:
     """Four copies of two blocks in eight DRAM slots: the first is about to go down to SSD, and its clone waits."""
-    world = NodeWorld()
+    world = NodeWorld(config_of(local_moves_max=1, promote=False))
     world.register()
     for number in range(1, copies + 1):
         world.put(copy_id(number), str(number))

@@ -261,3 +261,13 @@ def test_a_command_whose_output_nobody_takes_says_so_in_a_sentence(
         monkeypatch.setattr(sys, "stdout", full if is_full else pipe)
         assert main(["config", "show"]) == code
     assert capsys.readouterr().err == ("pinfold: No space left on device\n" if is_full else "")
+
+
+def test_a_named_store_takes_overflow_by_default():
+    named = {"stores": "nfs=/mnt/kv"}
+    found = [load(flags).settings.directory_config().spill for flags in ({}, named, named | {"directory.spill": "false"})]
+    assert found == [False, True, False]
+
+
+def test_the_default_low_watermark_follows_a_lowered_high_one():
+    assert load({"node.high_percent": "85"}).settings.node.low_percent == 83
