@@ -21,7 +21,7 @@ from attrs import define, field
 
 from ..core.errors import WorldError
 from . import workload
-from .trace import TraceRequest, read_trace
+from .trace import TraceRequest, in_time_order, read_trace
 
 END_S: Final = 20.0
 """How long a worker that was killed may take to be gone."""
@@ -169,7 +169,7 @@ def say(what: dict[str, Any]) -> None:
 def load_requests(trace: str, seed: int, requests: int | None) -> list[TraceRequest]:
     """The first `requests` (None: all) of file `trace`; "": as many from the generator. Raises TraceError."""
     if trace:
-        return list(read_trace(trace, requests))
+        return in_time_order(read_trace(trace, requests))
     if requests is None:
         raise ValueError("the generator has no end: say how many requests")
     return list(workload.generate(seed, requests))

@@ -94,7 +94,8 @@ def test_a_malformed_trace_is_one_sentence_and_exit_code_2(tmp_path: Path) -> No
     for command in (["demo"], ["replay"], ["replay", "--embedded"]):
         ended = pinfold(*command, "--trace", str(trace))
         assert ended.returncode == 2
-        assert ended.stderr == f"pinfold: {trace}:1: the field input_length is missing\n"
+        assert ended.stderr.startswith(f"pinfold: {trace}:1: no block hashes: the field hash_ids is missing")
+        assert ended.stderr.count("\n") == 1
         assert ended.stdout == ""
 
 

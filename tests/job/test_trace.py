@@ -1,6 +1,9 @@
 """The trace reader: what it reads, and one sentence with file and line for everything that it does not."""
 
+import bz2
+import gzip
 import json
+import lzma
 import re
 from contextlib import suppress
 from pathlib import Path
@@ -48,30 +51,24 @@ def test_the_first_requests_are_read_and_what_follows_is_not_looked_at(tmp_path:
 
 
 BAD = {
-    "blank": (b"", "the line is blank"),
-    "spaces": (b"   ", "the line is blank"),
+    "NaN": (line(timestamp=float("nan")), "timestamp must be a number"),
+    "text": (line(timestamp="noon"), 'or an ISO 8601 time, got "noon"'),
+    "huge": (line(timestamp=2**63), "timestamp must be a number"),
+    "fraction": (line(input_length=1.5), "input_length must be a whole number"),
+    "a null id": (line(hash_ids=[3, None, 4]), "hash_ids[1] must be an integer or a string, got null"),
+    "too few": (line(hash_ids=[3]), "input_length 1025 with 1 hash_ids fits no block size"),
+    "too many": (line(input_length=48), "input_length 48 with 3 hash_ids fits no block size"),
     "not JSON": (b'{"timestamp": 1,', "not JSON at column 17"),
     "two objects": (line() + line(), "not JSON at column"),
     "not UTF-8": (b'{"timestamp": "\xff"}', "byte 16 of the line is not UTF-8"),
-    "byte order mark": (b"\xef\xbb\xbf" + line(), "not JSON at column 1"),
-    "NaN": (b'{"timestamp": NaN}', "NaN is not a number"),
     "endless digits": (b'{"timestamp": ' + b"9" * 5000 + b"}", "not JSON that is understood here"),
     "a pit": (b"[" * 200_000, "nested too deeply"),
     "a list": (b"[1, 2]", "expected a JSON object, got [1, 2]"),
     "null": (b"null", "expected a JSON object, got null"),
-    "no timestamp": (b'{"input_length": 1}', "the field timestamp is missing"),
     "no ids": (b'{"timestamp": 1, "input_length": 1, "output_length": 1}', "the field hash_ids is missing"),
-    "text": (line(timestamp="5"), 'timestamp must be a whole number from 0 to 2**63 - 1, got "5"'),
-    "fraction": (line(input_length=1.0), "input_length must be a whole number"),
     "yes": (line(output_length=True), "output_length must be a whole number from 0 to 2**63 - 1, got True"),
     "negative": (line(output_length=-1), "output_length must be a whole number from 0 to 2**63 - 1, got -1"),
-    "huge": (line(timestamp=2**63), "timestamp must be a whole number"),
     "ids of text": (line(hash_ids="314"), 'hash_ids must be a list, got "314"'),
-    "a null id": (line(hash_ids=[3, None, 4]), "hash_ids[1] must be a whole number from 0 to 2**63 - 1, got null"),
-    "too few": (line(hash_ids=[3, 1]), "input_length 1025 is 3 blocks of 512 tokens, but hash_ids has 2"),
-    "too many": (line(input_length=1024), "input_length 1024 is 2 blocks of 512 tokens, but hash_ids has 3"),
-    "a circle": (line(hash_ids=[3, 1, 3]), "hash_ids has 3 twice"),
-    "backwards": (line(timestamp=4), "timestamp 4 is before the 5 of the line above"),
     "long": (b" " * (trace.LINE_BYTES_MAX + 1), "longer than 1048576 bytes (LINE_BYTES_MAX)"),
 }
 
@@ -146,3 +143,60 @@ def test_a_written_trace_is_a_trace(tmp_path: Path) -> None:
 def test_the_public_traces_are_read_whole(traces: Path, file: str, requests: int, blocks: int) -> None:
     found = [len(one.hash_ids) for one in read_trace(traces / file)]
     assert (len(found), sum(found)) == (requests, blocks)
+
+
+@pytest.mark.parametrize(
+    "save",
+    [
+        gzip.compress, bz2.compress, lzma.compress,
+        lambda data: data.decode().encode("utf-16"),
+        lambda data: data.decode().encode("utf-8-sig"),
+        lambda data: b"\n" + data.replace(b"\n", b"\n  \n"),
+        lambda data: data.replace(b"1025", b"1025.0").replace(b"7", b'"7"'),
+    ],
+)  # fmt: skip
+def test_compression_and_encoding_do_not_change_a_trace(tmp_path, save):
+    path = write(tmp_path, line(), line())
+    path.write_bytes(save(path.read_bytes()))
+    assert list(read_trace(path)) == [TraceRequest(5, 1025, 7, (3, 1, 4))] * 2
+
+
+@pytest.mark.parametrize("size", [1, 16, 48, 256, 512])
+@pytest.mark.parametrize("partial_has_hash", [True, False])
+def test_the_block_size_is_inferred(tmp_path, size, partial_has_hash):
+    blocks = {tokens: (tokens + partial_has_hash * (size - 1)) // size for tokens in (9, 700, 4096, 9001)}
+    path = write(tmp_path, *(line(input_length=tokens, hash_ids=list(range(n))) for tokens, n in blocks.items()))
+    assert {one.block_tokens for one in read_trace(path)} == {size}
+    with pytest.raises(TraceError, match=f"blocks of {2 * size} tokens, but hash_ids has"):
+        list(read_trace(path, block_tokens=2 * size))
+
+
+@pytest.mark.parametrize("spell", [int, hex, lambda n: -n, lambda n: 2**64 - n])
+def test_ids_are_equal_exactly_where_prefixes_are(tmp_path, spell):
+    prompts = [(1, 2, 9), (5, 2, 9), (5, 2, 9, 9), (2, 9), (1, 2, 1)]
+    path = write(tmp_path, *(json.dumps({"hash_ids": list(map(spell, one))}).encode() for one in prompts))
+    ids = [one for request in read_trace(path) for one in request.hash_ids]
+    prefixes = [prompt[: at + 1] for prompt in prompts for at in range(len(prompt))]
+    assert len(set(ids)) == len(set(prefixes)) == len(set(zip(ids, prefixes, strict=True)))
+
+
+@pytest.mark.parametrize("times", [(0.75, None, 0.5), ("2025-01-01 10:00:00", None, "2025-01-01T11:00:00+02:00")])
+def test_requests_are_ordered_by_time(tmp_path, times):
+    path = write(tmp_path, *(line(timestamp=time, output_length=at) for at, time in enumerate(times)))
+    assert [one.output_length for one in trace.in_time_order(read_trace(path))] == [2, 0, 1]
+
+
+@pytest.mark.parametrize(
+    ("data", "message"),
+    [
+        (b"TIMESTAMP,ContextTokens,GeneratedTokens\n2023-11-16,374,44", "no block hashes"),
+        (b'[{"conversations": []}]', "no block hashes"),
+        (b'{"prompt": "hello"}', "no block hashes"),
+        (b"[" + line() + b"]", "is not JSON Lines"),
+        (gzip.compress(line(), mtime=0)[:-12], "cannot be read"),
+        (b"PAR1", "Parquet"),
+    ],
+)
+def test_other_files_get_a_specific_error(tmp_path, data, message):
+    with pytest.raises(TraceError, match=message):
+        list(read_trace(write(tmp_path, data)))
