@@ -104,35 +104,35 @@ def _retires(otherwise: str) -> tuple[str, str]:
 
 LESSONS: Final = (
     Lesson(
-        "0_protocol", "the protocol in ten sentences", ROWS,
+        "0_protocol", "the protocol and its invariants", ROWS,
         *_retires("o"),
         ("lost_messages",),
     ),
     Lesson(
-        "1_machine", "a machine by hand", "chaos/shelf.py",
+        "1_machine", "deterministic state machines", "chaos/shelf.py",
         'event.what == "end" and record.place is Place.WRITING and record.writer == who:',
         'event.what == "end" and record.place is Place.WRITING:',
         (SHELF,),
     ),
     Lesson(
-        "2_life", "a group's life", ROWS,
+        "2_life", "lifecycle and two-phase deletion", ROWS,
         *_evicts("EVICTED"),
         ("lapse_forgotten",),
     ),
-    Lesson("3_holds", "holds", ROWS, *_yes("unpinned", "k.readable_pins == 0"), ("held_group",)),
+    Lesson("3_holds", "pins, references and leases", ROWS, *_yes("unpinned", "k.readable_pins == 0"), ("held_group",)),
     Lesson(
-        "4_moves", "moves, and the one moment that counts", ROWS,
+        "4_moves", "migration and the commit point", ROWS,
         *_retires("in_role(o, FREEING) if o.role is AUTHORITATIVE else o"),
         (READER,),
     ),
     Lesson(
-        "5_late", "late words", "core/directory/membership.py",
+        "5_late", "fencing stale messages", "core/directory/membership.py",
         "    if node is None or not node.alive or node.incarnation != incarnation:\n        return None\n    return node\n",
         "    if node is None:\n        return None\n    return node\n",
         ("lapse_forgotten",),
     ),
     Lesson(
-        "6_crashes", "crashes: durable before told", "core/driver.py",
+        "6_crashes", "durability and crash recovery", "core/driver.py",
         "        self._commit([write for ready in held for write in ready.persist])\n"
         "        for ready in held:\n            self._run(ready.send, ready.transfer, ready.reply)\n",
         "        for ready in held:\n            self._run(ready.send, ready.transfer, ready.reply)\n"
@@ -140,7 +140,7 @@ LESSONS: Final = (
         (SHELF,),
     ),
     Lesson(
-        "7_proof", "what a proof says, and what it does not", ROWS,
+        "7_proof", "the limits of model checking", ROWS,
         *_yes("unreferenced", "k.refs == 0"),
         ("held_group", "lost_messages"),
     ),

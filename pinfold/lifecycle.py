@@ -23,72 +23,71 @@ MEANINGS: Final[dict[State, tuple[str, str]]] = {
         "as LOCAL, and a copy is being made elsewhere; if the source was lost: no authoritative copy until the move ends",
         "source, replicas",
     ),
-    State.REMOTE: ("no node owns it; the authoritative copy is in the remote store", "store, replicas"),
+    State.REMOTE: ("no node owns it; the authoritative copy is in a shared store", "store, replicas"),
     State.MIGRATING_IN: ("as REMOTE, and a node is pulling it in to own it", "store, replicas"),
-    State.EVICTING: ("no authoritative copy (`reason` says why); some copies have not gone yet", "nowhere"),
+    State.EVICTING: ("no authoritative copy (`reason` says why); some copies are not yet freed", "nowhere"),
     State.EVICTED: ("the list of copies is empty; the record may be deleted", "nowhere"),
 }
 
 EVENTS: Final[dict[On, str]] = {
-    On.CREATE: "a client wants to write the group",
-    On.SEALED: "the writer's node has read the bytes back, and they are whole",
-    On.PIN: "a client wants one copy to stay where it is",
-    On.REF: "a client wants the group to stay readable somewhere",
-    On.MOVE: "another place is to own the group, and has to get the bytes: by a client's wish, a drain, or for room",
-    On.ADOPT: "the same, where that place has the bytes already: it owns the group at once",
-    On.COPY_DONE: "the copy that was being made is whole",
-    On.ENDED: "a copy that was being made will not come: the write is given up, the move or the replica has failed",
-    On.LEAVE: "an evict begins to wait for the end of a write, or for the last holds",
-    On.EVICT: "the group is given up",
-    On.DUE: "the grace of a retiring copy is over",
-    On.GONE: "a copy is not there any more: freed, lost, or away for too long",
-    On.LAPSE: "the lease of the copy's node is over: the copy is absent",
-    On.RETURN: "the node is back, and has the copy",
-    On.REPLICATE: "one more node is to have a copy",
-    On.DROP_REPLICA: "a replica is not needed any more",
-    On.DELETE: "the record of a group without copies is forgotten",
-    On.FOUND: "after a restore a node or store has a whole copy that the record lacks",
+    On.CREATE: "a client requests to write the group",
+    On.SEALED: "the writer's node has verified the data",
+    On.PIN: "a client pins one copy in place",
+    On.REF: "a client protects the group from eviction",
+    On.MOVE: "a client, a drain or memory pressure starts a migration",
+    On.ADOPT: "a migration's target already has the data and takes ownership immediately",
+    On.COPY_DONE: "an incoming copy is complete and verified",
+    On.ENDED: "a write, migration or replication is aborted",
+    On.LEAVE: "an eviction is deferred until the write and all holds end",
+    On.EVICT: "the group is evicted",
+    On.DUE: "a retiring copy's grace period ends",
+    On.GONE: "a copy was freed, lost, or absent for too long",
+    On.LAPSE: "a node's lease expires and its copy becomes absent",
+    On.RETURN: "the node rejoins with the copy",
+    On.REPLICATE: "a replica is requested",
+    On.DROP_REPLICA: "a replica is removed",
+    On.DELETE: "the record of a group without copies is deleted",
+    On.FOUND: "after a restore, a node or shared store reports a complete, unrecorded copy",
 }
 
 EFFECTS: Final[dict[str, str]] = {
-    "Reserve": "order the node to take slots for the writer",
-    "Fetch": "order the target to make its copy from the source",
-    "Spill": "order the owner to make an object in the store",
-    "Free": "copies that became FREEING are ordered to go, once that is durable",
-    "lose": "holds on what has gone end as LOST and stay until their holder has heard",
-    "wake": "who waits for this group (`Await`) is told",
-    "forget": "the record is deleted",
+    "Reserve": "order the node to allocate slots for the writer",
+    "Fetch": "order the target to copy from the source",
+    "Spill": "order the owner to write an object to the shared store",
+    "Free": "order the deletion of FREEING copies, after the commit",
+    "lose": "mark holds on lost data as LOST until their holders release them",
+    "wake": "notify clients that wait for this group (`Await`)",
+    "forget": "delete the record",
 }
 
 OTHERS: Final[dict[str, str]] = {
-    "create_others": "what was coming is FREEING; what could be read is RETIRING and never counts as authoritative again",
-    "move_ended_others": "they stay; where the source was lost, as `create_others`",
-    "authority_retires": "the authoritative one is RETIRING for its grace period",
-    "evict_others": "the held are RETIRING, the absent leave, all others are FREEING",
-    "authority_gone_others": "the promoted replica is AUTHORITATIVE, a move's target FREEING; else as `create_others`",
+    "create_others": "incoming copies become FREEING; readable ones become RETIRING and are never promoted",
+    "move_ended_others": "unchanged; if the source was lost, as `create_others`",
+    "authority_retires": "the authoritative copy becomes RETIRING for its grace period",
+    "evict_others": "held copies become RETIRING, absent ones are dropped, and the rest become FREEING",
+    "authority_gone_others": "a promoted replica becomes AUTHORITATIVE and a move's target FREEING; otherwise as `create_others`",
 }
 
 ROLES: Final = """\
-## Rows
+## Transitions
 
-The role is that of the copy concerned. For `COPY_DONE` and `ENDED`, `REPLICA` stands for an INCOMING copy that is not the
-record's `target`: a replica in the making.
+The role is that of the affected copy. For `COPY_DONE` and `ENDED`, `REPLICA` means an incomplete replica: an INCOMING copy
+that is not the record's `target`.
 """
 
 OTHER_ROLES: Final = """\
-What a state has no row for is refused by the word here, and the check that the refusal names is `legal`. Where a pair has
-rows for some roles only, another role is refused as `StaleReport`: who speaks of it speaks of a past.
+An event without a transition is refused with the reason below and the check `legal`. If a transition exists only for other
+roles, the reason is `StaleReport`.
 """
 
 HEAD: Final = """\
-# The lifecycle of a group
+# Group lifecycle
 
-Made from `core/directory/table.py` by `python -m pinfold.lifecycle`; a test fails when the two differ. The words are
-those of [glossary.md](glossary.md), the rules behind them those of [protocol.md](protocol.md).
+Generated from `core/directory/table.py` by `python -m pinfold.lifecycle`. See also the [glossary](glossary.md) and the
+[protocol](protocol.md).
 
-A row says: in this state, when this event happens to a copy in this role, and every check says yes, the record ends in one of
-these states. Checks are asked in the order given; the first that says no is the refusal, and then nothing has changed
-(REFUSE-1). What has no row is refused by the word in the last table.
+A transition (a row of the table) maps a state, an event and a copy's role to the possible next states. Its preconditions
+(checks) are evaluated in order. The first that fails determines the refusal, and nothing changes (REFUSE-1).
 """
 
 
@@ -111,7 +110,7 @@ def _states() -> str:
 
 
 def _events() -> str:
-    return "## Events\n\n" + table(("event", "what has happened, or is asked"), [(f"`{on.name}`", EVENTS[on]) for on in On])
+    return "## Events\n\n" + table(("event", "meaning"), [(f"`{on.name}`", EVENTS[on]) for on in On])
 
 
 # ---- the diagram ---------------------------------------------------------------------------------------------
@@ -146,12 +145,12 @@ def _diagram() -> str:
 def _rows() -> str:
     """One table per state. COPY_DONE and ENDED of REPLICA speak of an INCOMING copy that is not the record's target."""
     parts = [ROLES]
-    head = ("event", "role", "ends in", "checks, in order", "other copies", "what may follow")
+    head = ("event", "role", "next state", "checks, in order", "other copies", "effects")
     for state in State:
         lines = [_row_line(row) for row in sorted(ROWS, key=_order) if row.state is state]
         parts.append(f"### {state.name}\n\n" + table(head, lines))
     lines = [(f"`{name}`", said) for name, said in OTHERS.items()]
-    parts.append("### What becomes of the other copies\n\n" + table(("function", "meaning"), lines))
+    parts.append("### Changes to other copies\n\n" + table(("function", "meaning"), lines))
     return "\n".join(parts)
 
 
@@ -188,14 +187,14 @@ def meaning(word: str) -> str:
 def _checks() -> str:
     lines = [(f"`{g.name}`", f"`{condition(g.says)}`", f"`{g.refusal}`", meaning(g.refusal)) for g in checks()]
     return (
-        "## Checks\n\n`g` is the group's record, `c` the copy concerned, `k` the numbers read off its lists (`Known` in "
-        "`core/directory/rows.py`).\n\n" + table(("check", "says yes when", "else", "meaning"), lines)
+        "## Checks\n\n`g` is the group's record, `c` the affected copy, `k` values derived from its lists (`Known` in "
+        "`core/directory/rows.py`).\n\n" + table(("check", "condition", "refusal", "meaning"), lines)
     )
 
 
 def _effects() -> str:
     lines = [(f"`{name}`", said) for name, said in EFFECTS.items()]
-    return "## What may follow from a row\n\n" + table(("effect", "meaning"), lines)
+    return "## Effects\n\n" + table(("effect", "meaning"), lines)
 
 
 # ---- refusals ------------------------------------------------------------------------------------------------
@@ -213,7 +212,7 @@ def _refusals() -> str:
     missing = set(without_row())
     lines = []
     for on in On:
-        words = [f"`{word_of(state, on)}`" if (on, state) in missing else "row" for state in State]
+        words = [f"`{word_of(state, on)}`" if (on, state) in missing else "legal" for state in State]
         lines.append((f"`{on.name}`", *words))
     return f"## Refusals\n\n{OTHER_ROLES}\n" + table(("event", *(state.name for state in State)), lines)
 

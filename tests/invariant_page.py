@@ -62,8 +62,8 @@ def killed_by() -> dict[str, tuple[int, int, list[str]]]:
 
 def table() -> Iterator[str]:
     machines = {invariant for invariant, listed in INVARIANTS.items() if listed.checks}
-    lookers = {"machines": machines} | {who: looked_for(files) for who, files in LOOKERS.items()}
-    yield f"| id | {' | '.join(lookers)} | mutants, killed twice | their two quickest killers are of |"
+    lookers = {"runtime": machines} | {who: looked_for(files) for who, files in LOOKERS.items()}
+    yield f"| id | {' | '.join(lookers)} | mutants, killed twice | fastest killers |"
     yield "|---" * (len(lookers) + 3) + "|"
     for invariant, (made, dead, checks) in killed_by().items():
         marks = ["yes" if invariant in found else "" for found in lookers.values()]

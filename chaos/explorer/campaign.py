@@ -153,7 +153,7 @@ def run(
     return [done[file.name] for file in files]
 
 
-TITLE: Final = "## Explorer (`make check-full`)"
+TITLE: Final = "## Full model checking run (`make check-full`)"
 LONG_UNFINISHED: Final = ("crash_restart_recreate", "evict_recreate_one_slot")
 """The two worlds that an earlier, smaller checker could not finish; their deep and deeper forms begin with these names."""
 
@@ -185,17 +185,17 @@ def section(results: Sequence[Checked], jobs: int) -> list[str]:
         f"{datetime.now(UTC):%Y-%m-%d}, commit {_commit()}, Python {platform.python_version()}, {jobs} worlds at a time.",
         "",
         f"**{len(results)} worlds, {states:,} distinct states, {sum(one.transitions for one in results):,} steps.**",
-        f"In {seconds:,.0f} s of one core, {int(states / seconds) if seconds else 0:,} states a second.",
+        f"In {seconds:,.0f} CPU seconds, {int(states / seconds) if seconds else 0:,} states per second.",
         f"Complete to their budgets: {len(results) - len(incomplete)}. Violations: {', '.join(wrong) or 'none'}.",
         f"Not complete: {', '.join(incomplete) or 'none'}.",
         "",
         *_long_unfinished(results),
         "",
-        "| world | complete for | states | steps | depth | at rest | states/s |",
+        "| world | complete for | states | steps | depth | quiescent | states/s |",
         "|---|---|---|---|---|---|---|",
         *[_row(one) for one in sorted(results, key=lambda one: -one.states)],
         "",
-        "Which of them have really gone through what (seen in a state that was reached, not only allowed by the file):",
+        "Behavior observed in reached states:",
         "",
         "| topic | worlds |",
         "|---|---|",

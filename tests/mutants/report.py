@@ -56,10 +56,10 @@ def summary(told: Told) -> str:
     spent = sum(cell.seconds for cell in told.cells)
     points = sum(len(found) for found in told.survey.points.values())
     return (
-        f"{killed} of {len(told.mutants)} mutants die by two independent checks; {len(told.checks)} checks, "
-        f"{len(told.cells)} cells, {deaths} of them kill; at most {told.limit_s:.0f} processor seconds a cell, "
-        f"{spent:.0f} in all; "
-        f"{points} points run without a fault, {len(told.verdict.null)} of them fail"
+        f"{killed} of {len(told.mutants)} mutants killed by two independent checks; {len(told.checks)} checks, "
+        f"{len(told.cells)} cells, {deaths} kills; at most {told.limit_s:.0f} CPU seconds per cell, "
+        f"{spent:.0f} in total; "
+        f"{points} baseline inputs, {len(told.verdict.null)} failures"
     )
 
 
@@ -97,17 +97,17 @@ def write(lines_: Iterable[str]) -> None:
 
 def pairs_page(mutants: Sequence[Mutant], table: Table, summary_: str, commit: str) -> Iterator[str]:
     """After a fast run: each mutant with the two checks that killed it."""
-    yield "## The two quickest killers of each"
+    yield "## Fastest killers"
     yield ""
     yield f"{datetime.now(UTC):%Y-%m-%d}, commit {commit}, Python and tools of `make setup`. {summary_}."
-    yield "Seconds are of a processor; what judged is in brackets. (`make mutants-full` puts the whole matrix here.)"
+    yield "Cells show the check, its CPU seconds and its oracle. (`make mutants-full` puts the whole matrix here.)"
     for family in FAMILIES:
         mine = [one for one in mutants if one.family == family]
         if mine:
             yield ""
             yield f"### {family}"
             yield ""
-            yield "| mutant | breaks | one | and another |"
+            yield "| mutant | breaks | first kill | second kill |"
             yield "|---|---|---|---|"
             for one in mine:
                 cells = [cell for (name, _), cell in table.items() if name == one.name]
@@ -117,15 +117,15 @@ def pairs_page(mutants: Sequence[Mutant], table: Table, summary_: str, commit: s
 
 def page(told: Told) -> Iterator[str]:
     names = [check.name for check in told.checks]
-    yield "## The matrix"
+    yield "## Kill matrix"
     yield ""
     yield f"{datetime.now(UTC):%Y-%m-%d}, commit {told.commit}, Python and tools of `make setup`. {summary(told)}."
     yield ""
     for line in wrong(told.verdict):
         yield f"    {line}"
     yield ""
-    yield "Seconds are of a processor, until the first kill. `-`: the check runs no code that the fault changes. `alive`: all"
-    yield "points that run it were tried. `~`: as many as the limit of a cell allows."
+    yield "Cells show CPU seconds until the first kill. `-`: the check does not execute the mutated code."
+    yield "`alive`: the mutant survived all inputs. `~`: it survived until the time limit."
     table = told.table
     for family in FAMILIES:
         mine = [one for one in told.mutants if one.family == family]
@@ -139,7 +139,7 @@ def page(told: Told) -> Iterator[str]:
                 words = [table[one.name, name].word if (one.name, name) in table else "" for name in names]
                 yield f"| {one.name}: {one.what} | {one.breaks} | {' | '.join(words)} |"
     yield ""
-    yield "| check | kills | alone | of cells that can see the fault |"
+    yield "| check | kills | sole kills | mutants reached |"
     yield "|---|---|---|---|"
     for name in names:
         mine_ = [cell for cell in told.cells if cell.check == name]

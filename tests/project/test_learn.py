@@ -45,8 +45,8 @@ def checked() -> dict[str, Any]:
 def test_a_lesson_breaks_as_its_page_says_and_is_fine_without_its_edit(lesson: Lesson, checked: dict[str, Any]) -> None:
     result, text = checked[lesson.name], page(lesson)
     assert result["holds"]
-    assert text.startswith(f"# {LESSONS.index(lesson)}. ")
-    assert text.count("<details>") == 1
+    assert text.lower().startswith(f"# {LESSONS.index(lesson)}. {lesson.title.lower()}\n")
+    assert text.count('<details markdown="1">') == 1
     assert f"pinfold learn {LESSONS.index(lesson)}" in text
     (edit,) = blocks(text, "diff")
     old, new = ("".join(line[1:] for line in edit.splitlines(True) if line[0] in kept) for kept in ("- ", "+ "))

@@ -89,6 +89,6 @@ def test_a_visitor_clicks_goes_back_sends_an_address_breaks_a_rule_and_finds_a_d
     assert len(said["story"]) == 5
     assert said["again"] == said["story"]
     assert "USE-1: copy e3 would be freed under a hold" in said["broken"]
-    assert said["verdict"].startswith("7 steps to it")
+    assert said["verdict"].startswith("7 steps to the violation")
     assert len(said["way"]) == 6
     assert not said["too_wide"]

@@ -19,7 +19,7 @@ def said(code: str) -> list[str]:
 
 def test_the_code_of_the_tour_says_what_the_tour_says() -> None:
     toy, real = re.findall(r"^```python\n(.*?)^```", TOUR, re.DOTALL | re.MULTILINE)
-    assert said(toy) == ["24 orders, nothing wrong"]
+    assert said(toy) == ["24 interleavings, no violation"]
     hole = re.sub(r"    elif group\.pins:.*\n        return group, .*\n", "", toy)
     assert said(hole)[0].startswith("moved under a reader: ")
     sessions, opened, refusal = said(real)

@@ -50,7 +50,7 @@ def test_the_page_has_a_line_for_each_and_says_what_is_missing() -> None:
     text = page(empty, {kind: {items(kind)[0]: ["shapes"]} for kind in KINDS})
     assert text.count("\n| `") == sum(len(items(kind)) for kind in KINDS)
     assert f"| `{items('rows')[0]}` | - | shapes |" in text
-    assert "| `NotStored` | - | *can not be*: the directory's process says it" in text
+    assert "| `NotStored` | - | *cannot occur*: the directory's event loop returns it" in text
 
 
 def test_a_refusal_counts_when_the_door_gives_it_and_not_when_it_is_asked_aloud() -> None:

@@ -57,7 +57,7 @@ def test_every_family_rule_why_and_invariant_has_a_mutant() -> None:
 
 
 def test_what_plants_mended_defects_again_is_there() -> None:
-    _, _, table = (ROOT / "specs/mutants.md").read_text().partition("### Mended defects")
+    _, _, table = (ROOT / "specs/mutants.md").read_text().partition("### Regression mutants")
     named = set(re.findall(r"`(\w+)`", table.partition("<!--")[0]))
     assert named
     assert named - set(guards()) - set(mutants()) == set()

@@ -13,7 +13,7 @@ worker.onmessage = ({ data: { number, answer, error } }) => {
   asked.delete(number);
   error === undefined ? resolve(answer) : reject(new Error(error));
 };
-worker.onerror = () => ($("stage").textContent = "Python could not be loaded. Has `make play` fetched it, and does a server serve this page?");
+worker.onerror = () => ($("stage").textContent = "Python could not be loaded. Run `make play` and serve this folder over HTTP.");
 let questions = 0;
 const ask = (name, steps = []) =>
   new Promise((resolve, reject) => {
@@ -32,18 +32,18 @@ function make(tag, attributes = {}, ...inside) {
 }
 
 const ROLES = {
-  INCOMING: "coming", AUTHORITATIVE: "the owner's", REPLICA: "one more", RETIRING: "retiring", FREEING: "going",
+  INCOMING: "incoming", AUTHORITATIVE: "authoritative", REPLICA: "replica", RETIRING: "retiring", FREEING: "freeing",
 };
 const STATES = {
-  WRITING: "is being written", LOCAL: "can be read", MIGRATING_OUT: "can be read, and moves", REMOTE: "can be read, in a store",
-  MIGRATING_IN: "can be read, and moves", EVICTING: "is given up, not gone yet", EVICTED: "is gone",
+  WRITING: "is being written", LOCAL: "is readable", MIGRATING_OUT: "is readable and migrating", REMOTE: "is in a shared store",
+  MIGRATING_IN: "is readable and migrating", EVICTING: "is being evicted", EVICTED: "is evicted",
 };
 
 // The colour of a copy is the epoch in which it was made; the number says the same.
 const epochOf = (copy) => Number(copy.split(".")[1]);
 function chip(copy, words, holds = []) {
   const epoch = epochOf(copy);
-  const pins = holds.map((hold) => make("span", { class: "pin", title: "a pin" }, `pinned by ${hold.client || "somebody"}`));
+  const pins = holds.map((hold) => make("span", { class: "pin", title: "a pin" }, `pinned by ${hold.client || "a client"}`));
   return make("span", { class: "copy", style: `--hue: ${(epoch * 67) % 360}`, title: copy }, make("b", {}, `e${epoch}`), ` ${words}`, ...pins);
 }
 
@@ -58,7 +58,7 @@ function letters(to) {
 }
 
 const party = (kind, name, up, ...inside) =>
-  make("article", { class: `party ${kind}${up ? "" : " down"}` }, make("h3", {}, make("small", {}, `${kind} `), name, up ? "" : " (gone)"), ...inside);
+  make("article", { class: `party ${kind}${up ? "" : " down"}` }, make("h3", {}, make("small", {}, `${kind} `), name, up ? "" : " (down)"), ...inside);
 
 // Copies and holds by the names that the drawing has for them.
 const plain = (text) => text.replace(/\bc\d+\.(\d+)\.\d+/g, "copy e$1").replace(/\bh\d+\.\d+\.\d+/g, "a hold");
@@ -72,31 +72,31 @@ function directory() {
   const records = Object.entries(groups).map(([name, group]) => {
     const copies = Object.entries(group.copies).map(([copy, one]) => {
       const pins = held.filter((hold) => hold.copy === copy);
-      return make("li", {}, chip(copy, `${one.at}: ${ROLES[one.role]}${one.absent ? ", away" : ""}`, pins));
+      return make("li", {}, chip(copy, `${one.at}: ${ROLES[one.role]}${one.absent ? ", absent" : ""}`, pins));
     });
     const refs = held.filter((hold) => hold.kind === "REF" && hold.group === name).map((hold) => ` Ref of ${hold.client}.`);
-    const words = `${STATES[group.state]}${group.leaving ? ", and goes when its holds end" : ""}.${refs.join("")}`;
+    const words = `${STATES[group.state]}${group.leaving ? ", with eviction deferred" : ""}.${refs.join("")}`;
     return make("div", { class: "record" }, make("strong", {}, `group ${name}`), ` ${words}`, make("ul", {}, ...copies));
   });
-  return party("directory", "", up, make("p", { class: "hint" }, "knows who has what"), ...records, ...letters("directory"));
+  return party("directory", "", up, make("p", { class: "hint" }, "metadata server"), ...records, ...letters("directory"));
 }
 
 function node([name, one]) {
-  const copies = Object.entries(one.copies).map(([copy, condition]) => chip(copy, condition === "VERIFIED" ? "whole" : condition.toLowerCase()));
-  const guards = Object.values(one.guards).map((guard) => make("p", { class: "busy" }, `${guard.owner.split(":").pop()} reads here`));
-  const works = one.works.map((work) => make("p", { class: "busy" }, `works: ${work.split(" ")[0]}`));
-  return party("node", name, one.up, ...(copies.length ? copies : [make("p", { class: "hint" }, "has no bytes")]), ...guards, ...works, ...letters(name));
+  const copies = Object.entries(one.copies).map(([copy, condition]) => chip(copy, condition === "VERIFIED" ? "verified" : condition.toLowerCase()));
+  const guards = Object.values(one.guards).map((guard) => make("p", { class: "busy" }, `${guard.owner.split(":").pop()} is reading`));
+  const works = one.works.map((work) => make("p", { class: "busy" }, `I/O: ${work.split(" ")[0]}`));
+  return party("node", name, one.up, ...(copies.length ? copies : [make("p", { class: "hint" }, "empty")]), ...guards, ...works, ...letters(name));
 }
 
 function client([name, one]) {
   const script = worlds.find((world) => world.name === now.world).clients[name];
   const lines = script.map((line, at) => make("li", { class: at < one.line ? "done" : "" }, line.replace("|", "or")));
-  return party("client", name, one.alive, make("ol", {}, ...lines), one.waits ? make("p", { class: "busy" }, "waits for an answer") : null, ...letters(name));
+  return party("client", name, one.alive, make("ol", {}, ...lines), one.waits ? make("p", { class: "busy" }, "awaiting a response") : null, ...letters(name));
 }
 
 function store(name) {
-  const objects = shown.stores.filter((object) => object.startsWith(`${name} `)).map((object) => chip(object.split(" ")[1], "whole"));
-  return party("store", name, true, ...(objects.length ? objects : [make("p", { class: "hint" }, "a shared disk, empty")]));
+  const objects = shown.stores.filter((object) => object.startsWith(`${name} `)).map((object) => chip(object.split(" ")[1], "verified"));
+  return party("store", name, true, ...(objects.length ? objects : [make("p", { class: "hint" }, "empty")]));
 }
 
 // ---- the page -------------------------------------------------------------------------------------------------
@@ -120,24 +120,24 @@ function draw() {
   $("slips").replaceChildren(...slips.map(([step, at]) => choice(step, at, 9)));
   $("wrong").hidden = !slips.length;
   const left = Object.entries(shown.budgets).filter(([, times]) => times).map(([fault, times]) => `${fault.replace("_", " ")}: ${times}`);
-  $("wrong").firstElementChild.textContent = `Let a fault in (${left.join(", ")} left)`;
+  $("wrong").firstElementChild.textContent = `Inject a fault (${left.join(", ")} left)`;
   const broken = shown.broken;
   $("broken").hidden = !broken;
   if (broken) {
-    const end = broken.last ? [make("p", {}, "The next step breaks it: ", make("strong", {}, plain(broken.last)), ".")] : [];
-    $("broken").replaceChildren(make("h3", {}, "A disaster"), ...end, make("p", {}, `What is wrong: ${plain(broken.what)}.`), make("p", {}, `${broken.invariant} stands for: ${broken.promise}.`));
+    const end = broken.last ? [make("p", {}, "Failing step: ", make("strong", {}, plain(broken.last)), ".")] : [];
+    $("broken").replaceChildren(make("h3", {}, "Invariant violated"), ...end, make("p", {}, `Violation: ${plain(broken.what)}.`), make("p", {}, `${broken.invariant} requires: ${broken.promise}.`));
   } else if (!sane.length) {
-    $("steps").replaceChildren(make("li", { class: "hint" }, "Nothing more: all is at rest."));
+    $("steps").replaceChildren(make("li", { class: "hint" }, "No events remain: the cluster is quiescent."));
   }
   $("story").replaceChildren(...passed.slice(0, now.steps.length).map((step, at) => {
-    const answers = step.answers.map((answer) => `${answer.to} is told: ${answer.kind}`).join("; ");
+    const answers = step.answers.map((answer) => `${answer.to} receives: ${answer.kind}`).join("; ");
     const current = at === now.at - 1 ? "step" : false;
     return make("li", { class: `${at < now.at ? "" : "later"} ${step.fault ? "slip" : ""}`, "aria-current": current },
       make("button", { onclick: () => jump(at + 1) }, plain(step.text), answers && make("small", {}, answers)));
   }));
   const refused = shown.refused.map((one) => make("li", {}, make("b", {}, one.ask), `: ${one.why} (${one.reason}, check ${one.check})`));
   $("refused").hidden = !refused.length;
-  $("refused").firstElementChild.textContent = `What the directory would refuse now (${refused.length})`;
+  $("refused").firstElementChild.textContent = `Requests that would be refused (${refused.length})`;
   $("refused").lastElementChild.replaceChildren(...refused);
   $("back").disabled = $("again").disabled = now.at === 0;
   $("forth").disabled = now.at >= now.steps.length;
@@ -200,18 +200,18 @@ function begin(world, fault = "") {
 async function disaster() {
   clearInterval(walking);
   $("disaster").disabled = true;
-  $("verdict").textContent = "Every order of events is tried, from here on.";
+  $("verdict").textContent = "Exploring every interleaving from this state.";
   const mine = turn;
   const found = await ask("walk", now.steps.slice(0, now.at));
   if (mine !== turn) return;
   $("disaster").disabled = false;
   if (found.outcome === "FINE" || found.outcome === "INCOMPLETE") {
     const seen = `${found.states.toLocaleString("en")} states`;
-    const all = found.complete ? `All ${seen} that can follow are fine` : `The first ${seen} are fine, and there are more`;
-    $("verdict").textContent = `${all}. ${now.fault ? "" : "Break a rule, and try again."}`;
+    const all = found.complete ? `No violation in all ${seen} reachable from here` : `No violation in the first ${seen}; the search is incomplete`;
+    $("verdict").textContent = `${all}. ${now.fault ? "" : "Inject a bug and try again."}`;
     return;
   }
-  $("verdict").textContent = `${found.steps.length + (found.last ? 1 : 0)} steps to it${found.outcome === "LIVENESS" ? `: ${plain(found.what)}` : ""}.`;
+  $("verdict").textContent = `${found.steps.length + (found.last ? 1 : 0)} steps to the violation${found.outcome === "LIVENESS" ? `: ${plain(found.what)}` : ""}.`;
   now.steps = [...now.steps.slice(0, now.at), ...found.steps];
   passed.length = now.at;
   await show();
@@ -232,7 +232,7 @@ async function fromAddress() {
   } catch {
     begin(now.world, now.fault);
     await show();
-    $("verdict").textContent = "The steps in the address lead nowhere, so this is the beginning.";
+    $("verdict").textContent = "The URL contains invalid steps. Showing the initial state.";
   }
 }
 
