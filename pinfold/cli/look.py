@@ -18,7 +18,7 @@ from ..loops.client import CallFailed
 from ..loops.figures import TENANT
 from ..metrics import DIRECTORY, NODE, Flat
 from ..metrics.sight import Sight, Sights, standing_of
-from ..metrics.steps import Step, hit_rate, since, slowest, steps
+from ..metrics.steps import Step, hit_rate, prefix_hit_rate, since, slowest, steps
 from ..processes.serving import OPEN, ProcessHost, clock_ms
 from ..settings.units import about_size, about_time
 from .calls import Caller, ready, refused
@@ -69,7 +69,9 @@ def status(given: Given, node: str, during: int) -> None:
             silent = [line.node for line in report.nodes if line.alive and not line.store and f"{NODE}/{line.node}" not in seen]
             speed: dict[str, object] = {"hit_rate": hit_rate(seen), "silent": silent, "slowest": slowest(gone), "steps": gone}
             speed["reserve_bytes"] = {line.node: _reserve(line) * SLOT_BYTES for line in report.nodes if not line.store}
-            given.data(plain(report) | speed, lambda: _status_lines(report, _speed_lines(hit_rate(seen), silent, gone)))
+            speed["prefix_hit_rate"] = usable = prefix_hit_rate(seen)
+            lines = [] if usable is None else [f"usable-prefix hit rate {usable:.1%}"]
+            given.data(plain(report) | speed, lambda: _status_lines(report, lines + _speed_lines(hit_rate(seen), silent, gone)))
             return
         address = next((line.address for line in report.nodes if line.node == node and not line.store), None)
         if address is None:

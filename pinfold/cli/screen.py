@@ -91,6 +91,7 @@ class Top(App[None]):
             self._rates.append(sight.hit_rate)
             self.query_one(Sparkline).data = [*self._rates]
         rate = "no reads" if sight.hit_rate is None else f"{sight.hit_rate:.1%} hits"
+        rate += "" if sight.prefix_hit_rate is None else f" ({sight.prefix_hit_rate:.1%} usable prefix)"
         slow = sight.slowest and f", bottleneck: {sight.slowest.step} at {sight.slowest.process}"
         moved = f"{sight.moves:.1f} moves/s ({about_size(sight.moved_bytes)}/s)"
         text = f"{rate}, {sight.reads:.0f} reads/s, {moved}, {sight.evictions:.1f} evictions/s, {sight.holds} holds{slow or ''}"

@@ -72,6 +72,8 @@ SUBJECTS: Final[dict[str, tuple[Metric, ...]]] = {
     "Reads": (
         _counter("hits", _N, "process.hits.", "Cache hits: groups read, by source tier.", "tier"),
         _counter("misses", _D, "process.misses", "Cache misses: groups requested but not available."),
+        _counter("prefix_chunks", _D, "prefix_chunks", "Chunks requested in chain lookups."),
+        _counter("prefix_hits", _D, "prefix_hits", "Chunks in the usable prefix of a chain lookup: before its first miss."),
         _times("read", _N, "process.read.", "Read latency at the node, from arrival to response.", "tier"),
         _times("answer", _D, "process.answer", "Directory latency from request arrival to response, including the commit."),
         _times("renewal", _D, "process.renewal", "Directory latency of heartbeats and lease renewals, which have priority."),

@@ -31,6 +31,7 @@ def _share(name: str, share: float, *labels: str, chosen: str = "") -> str:
 
 
 HITS: Final = _sum("pinfold_hits_total")
+PREFIX_HIT_RATE: Final = _sum("pinfold_prefix_hits_total") + " / " + _sum("pinfold_prefix_chunks_total")
 MISSES: Final = _sum("pinfold_misses_total")
 WAITS: Final = {"route": "answer", "queue": "queue", "storage": "storage", "network": "heartbeat"}
 """By the words of `pinfold status`."""
@@ -40,7 +41,7 @@ FIRST: Final[dict[str, tuple[str, Targets]]] = {
         "{{alertname}}": 'count by (alertname) (ALERTS{alertname=~"Pinfold.*", alertstate="firing"})'
     }),
     "Nodes": ("short", {"{{standing}}": "pinfold_nodes"}),
-    "Hit rate": ("percentunit", {"hits": f"{HITS} / ({HITS} + {MISSES})"}),
+    "Hit rate": ("percentunit", {"hits": f"{HITS} / ({HITS} + {MISSES})", "usable prefix": PREFIX_HIT_RATE}),
     "p99 latency by stage": (
         "s", {word: _share(f"pinfold_{name}_seconds", 0.99) for word, name in WAITS.items()}
     ),

@@ -14,7 +14,7 @@ from attrs import define
 
 from ..core.answers import Holder, NodeLine, StatusReport
 from . import METRICS, Flat
-from .steps import Step, hit_rate, since, slowest, steps
+from .steps import Step, hit_rate, prefix_hit_rate, since, slowest, steps
 
 WINDOW_S: Final = 10.0
 
@@ -38,6 +38,7 @@ class Sight:
     refusals: Pace
     """By reason, the most frequent first."""
     trouble: str
+    prefix_hit_rate: float | None = None
 
 
 class Sights:
@@ -68,7 +69,7 @@ class Sights:
         return Sight(
             hit_rate(lately), sum(pace("hits").values()), sum(pace("evictions").values()), pace("moves").get("done", 0),
             sum(pace("moved_bytes").values()), report.nodes, report.holds, report.holders, tuple(gone), slowest(gone),
-            pace("refusals", "read_refusals"), report.trouble,
+            pace("refusals", "read_refusals"), report.trouble, prefix_hit_rate(lately),
         )  # fmt: skip
 
 

@@ -60,6 +60,13 @@ def hit_rate(seen: Mapping[str, Flat]) -> float | None:
     return hits / asked if asked else None
 
 
+def prefix_hit_rate(seen: Mapping[str, Flat]) -> float | None:
+    """The share of the chunks in chain lookups that were in a usable prefix; None without such lookups."""
+    counters = seen.get(DIRECTORY, {})
+    chunks = counters.get("prefix_chunks", 0)
+    return min(1.0, counters.get("prefix_hits", 0) / chunks) if chunks else None
+
+
 def steps(seen: Mapping[str, Flat]) -> list[Step]:
     """Those that have been gone, by process."""
     found = []

@@ -58,6 +58,8 @@ pinfold_moves_total outcome
 pinfold_node_lapses_total
 pinfold_nodes standing
 pinfold_oldest_hold_seconds kind
+pinfold_prefix_chunks_total
+pinfold_prefix_hits_total
 pinfold_queue_seconds at
 pinfold_read_refusals_total reason
 pinfold_read_seconds tier
