@@ -28,7 +28,7 @@ from pinfold.loops.figures import how_many, times_in
 from pinfold.loops.node import NodeLoop
 from pinfold.metrics import METRICS, Flat
 from pinfold.metrics.page import AT_ONCE, CannotListen, Page
-from pinfold.metrics.steps import hit_rate, since
+from pinfold.metrics.steps import hit_rate, prefix_hit_rate, since
 from pinfold.processes.cluster import LocalCluster
 from pinfold.processes.serving import ProcessHost
 from pinfold.transport.zmq import ClientWire
@@ -154,6 +154,13 @@ def test_reads_move_their_numbers(cluster: LocalCluster, cache: Connection) -> N
     moves(cluster, lambda: put(cache, "disk", node="n1", tier=Tier.SSD), *written, "queue_seconds")
     moves(cluster, lambda: cache.get_cache(key("disk")), "hits_total", "read_seconds", "storage_seconds")
     moves(cluster, lambda: None, "renewal_seconds", "heartbeat_seconds")
+
+
+def test_the_prefix_hit_rate_is_the_ratio_of_its_metrics():
+    source = {metric.name: metric.source for metric in METRICS}
+    counters = {source["pinfold_prefix_hits_total"]: 1, source["pinfold_prefix_chunks_total"]: 4}
+    assert prefix_hit_rate({"directory": counters}) == 0.25
+    assert prefix_hit_rate({"directory": {}}) is None
 
 
 @pytest.mark.processes
