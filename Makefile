@@ -139,9 +139,15 @@ reference: $(STAMP)
 	$(BIN)/python docs/generate.py
 
 # Build the site in build/site. Fails on an unlisted page or a broken link. Includes the playground if `make play` has run.
-docs: $(VENV)/.docs
+MERMAID := 12.4.1
+docs: $(VENV)/.docs build/mermaid-$(MERMAID).tgz
 	$(BIN)/python docs/site.py
+	tar -xzf build/mermaid-$(MERMAID).tgz -C build/pages --strip-components=2 package/dist/mermaid.min.js
 	$(BIN)/zensical build --clean --strict
+
+# The site serves Mermaid itself, so that diagrams render offline.
+build/mermaid-$(MERMAID).tgz:
+	mkdir -p build && npm pack --silent --pack-destination build mermaid@$(MERMAID)
 
 $(VENV)/.docs: $(STAMP)
 	$(PIP) --no-build-isolation --editable '.[docs]'

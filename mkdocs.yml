@@ -105,7 +105,11 @@ markdown_extensions:
   - tables
   - toc: { permalink: true }
   - pymdownx.highlight
-  - pymdownx.superfences
+  - pymdownx.superfences:
+      custom_fences:
+        - name: mermaid
+          class: mermaid
+          format: !!python/name:pymdownx.superfences.fence_code_format
 
 validation:
   nav: { omitted_files: warn, not_found: warn, absolute_links: warn }

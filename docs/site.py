@@ -21,6 +21,11 @@ def main() -> None:
         if name.endswith((*SHOWN, "LICENSE")):
             (PAGES / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(ROOT / name, PAGES / name)
+    for path in PAGES.rglob("*.md"):
+        source = path.read_text(encoding="utf-8")
+        if "```mermaid" in source:  # the script is large, so only pages with a diagram load it
+            up = "../" * len(path.parent.relative_to(PAGES).parts)
+            path.write_text(f'{source}\n<script src="{up}mermaid.min.js"></script>\n', encoding="utf-8")
     files = ROOT / "docs" / "learn" / "play" / "files"
     if files.is_dir():
         shutil.copytree(files, PAGES / files.relative_to(ROOT))

@@ -5,8 +5,18 @@ import { loadPyodide } from "../../build/play/node_modules/pyodide/pyodide.mjs";
 const file = (name) => new URL(`../../docs/learn/play/files/${name}`, import.meta.url).pathname;
 const python = await loadPyodide({ stdLibURL: file("python_stdlib.zip") });
 python.unpackArchive(new Uint8Array(readFileSync(file("pinfold.zip"))).buffer, "zip");
+python.runPython(`
+import json, play
+for world, faults in play.WORLDS.items():  # more worlds than the page caches
+    for fault in faults:
+        play.show(world, fault, 0)
+outcomes = {fault: json.loads(play.walk("held_group", fault))["outcome"] for fault in ["", *play.WORLDS["held_group"]]}
+`);
+// The page does not ship the simulator, so the determinism comparison needs the remaining sources.
+python.unpackArchive(new Uint8Array(readFileSync(new URL("../../build/play/sources.zip", import.meta.url))).buffer, "zip");
 console.log(python.runPython(`
-import json, play, time
+import importlib, time
+importlib.invalidate_caches()
 from pinfold.chaos.explorer.check import check_world
 from pinfold.chaos.explorer.world_file import load_world
 from pinfold.chaos.simulator import simulate
@@ -16,7 +26,7 @@ run = simulate(7, steps=60, profile="calm")
 begun = time.perf_counter()
 shown = [play.show("move", "", *[0] * steps) for steps in range(12)]
 json.dumps({
-    "states": checked.states, "steps": checked.transitions, "digest": run.digest,
+    "states": checked.states, "steps": checked.transitions, "digest": run.digest, "outcomes": outcomes,
     "shown": [json.loads(one) for one in shown], "click_ms": round((time.perf_counter() - begun) * 1000 / len(shown), 1),
 })
 `));

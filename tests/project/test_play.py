@@ -23,6 +23,7 @@ from pinfold.chaos.simulator import simulate
 HERE = Path(__file__).resolve().parents[1]
 ROOT = HERE.parent
 PLAY = ROOT / "docs" / "learn" / "play"
+SITE = ROOT / "build" / "site"
 FILES_MB_MAX = 15
 
 
@@ -52,6 +53,7 @@ def node(script: str, *arguments: str) -> Any:
 
 def test_in_webassembly_the_machines_say_what_they_say_here() -> None:
     said = node("node.mjs")
+    assert said["outcomes"] == {"": "FINE", "evicts_ignore_pins": "SAFETY", "evicts_ignore_refs": "SAFETY"}
     checked = check_world(load_world("held_group"))
     assert (said["states"], said["steps"]) == (checked.states, checked.transitions)
     assert said["digest"] == simulate(7, steps=60, profile="calm").digest
@@ -72,8 +74,9 @@ class Quiet(SimpleHTTPRequestHandler):
 
 
 @pytest.fixture
-def address() -> Iterator[str]:
-    with ThreadingHTTPServer(("127.0.0.1", 0), partial(Quiet, directory=str(PLAY))) as server:
+def address(request) -> Iterator[str]:
+    folder = getattr(request, "param", PLAY)
+    with ThreadingHTTPServer(("127.0.0.1", 0), partial(Quiet, directory=str(folder))) as server:
         serving = threading.Thread(target=server.serve_forever)
         serving.start()
         yield f"http://127.0.0.1:{server.server_port}/"
@@ -92,3 +95,16 @@ def test_a_visitor_clicks_goes_back_sends_an_address_breaks_a_rule_and_finds_a_d
     assert said["verdict"].startswith("7 steps to the violation")
     assert len(said["way"]) == 6
     assert not said["too_wide"]
+
+
+@pytest.mark.processes
+@pytest.mark.skipif(shutil.which("chromium") is None, reason="there is no chromium on the PATH")
+@pytest.mark.skipif(not SITE.is_dir(), reason="`make docs` has not been run")
+@pytest.mark.parametrize("address", [SITE], indirect=True, ids=["site"])
+def test_site_renders_diagrams_and_lesson_answers_offline(address):
+    seen = node("site.mjs", address, str(shutil.which("chromium")))
+    assert seen["errors"] == []
+    pages = ("docs/architecture", "specs/lifecycle")
+    assert seen["diagrams"] == {page: (ROOT / f"{page}.md").read_text().count("```mermaid") for page in pages}
+    assert "deferred" in seen["answer"]
+    assert not {"`", "*"} & set(seen["answer"])

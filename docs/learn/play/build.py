@@ -14,7 +14,8 @@ import pinfold
 
 HERE = Path(__file__).resolve().parent
 FILES = HERE / "files"
-FETCHED = HERE.parents[2] / "build" / "play" / "node_modules" / "pyodide"
+BUILD = HERE.parents[2] / "build" / "play"
+FETCHED = BUILD / "node_modules" / "pyodide"
 PYODIDE = ("pyodide.mjs", "pyodide.asm.mjs", "pyodide.asm.wasm", "python_stdlib.zip", "pyodide-lock.json")
 
 
@@ -23,7 +24,7 @@ def main() -> None:
     FILES.mkdir()
     for name in PYODIDE:
         shutil.copy(FETCHED / name, FILES)
-    with zipfile.ZipFile(FILES / "pinfold.zip", "w", zipfile.ZIP_DEFLATED) as archive:
+    with zipfile.ZipFile(BUILD / "sources.zip", "w", zipfile.ZIP_DEFLATED) as archive:
         for package in (pinfold, attr, attrs):
             root = Path(package.__path__[0])
             for folder, _, names in os.walk(root, followlinks=True):  # `pinfold/core` and the others are links

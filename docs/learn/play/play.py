@@ -61,6 +61,7 @@ def _file(name: str) -> Any:
 @lru_cache(maxsize=4)
 def _world(name: str, fault: str) -> World:
     """One for each fault: a world remembers what its machines have done."""
+    _after.cache_clear()  # a state is valid only in the World object that produced it, which may have been evicted
     return World(_file(name))
 
 

@@ -1,0 +1,28 @@
+// Opens the built site in a browser and prints what rendered, as JSON: node site.mjs ADDRESS CHROMIUM
+import playwright from "../../build/play/node_modules/playwright-core/index.js";
+
+const [address, chromium] = process.argv.slice(2);
+const quiet = ["--disable-gpu", "--disable-background-networking", "--disable-component-update", "--disable-sync", "--no-first-run"];
+const browser = await playwright.chromium.launch({ executablePath: chromium, args: quiet });
+const seen = { errors: [], diagrams: {} };
+try {
+  const page = await browser.newPage();
+  page.setDefaultTimeout(90_000);
+  page.on("pageerror", (error) => seen.errors.push(error.message));
+  await page.route((url) => !url.href.startsWith(address), (route) => {
+    seen.errors.push(`external request: ${route.request().url()}`);
+    return route.abort();
+  });
+  for (const name of ["docs/architecture", "specs/lifecycle"]) {
+    await page.goto(`${address}${name}.html`);
+    // The theme replaces a diagram's source with a div once Mermaid has drawn it.
+    await page.waitForFunction(() => !/sequenceDiagram|stateDiagram/.test(document.querySelector("article").textContent));
+    seen.diagrams[name] = await page.locator("div.mermaid").count();
+  }
+  await page.goto(`${address}docs/learn/3_holds.html`);
+  await page.click("article summary");
+  seen.answer = await page.innerText("article details");
+} finally {
+  await browser.close();
+}
+console.log(JSON.stringify(seen));
