@@ -32,7 +32,7 @@ Tables = dict[str, dict[bytes, Plain]]
 
 
 class Fault(Enum):
-    """What the next commit meets."""
+    """A fault to inject into the next commit."""
 
     REFUSED = "nothing happens and the answer is NOT_DONE"
     UNKNOWN_DONE = "it happens and the answer is UNKNOWN"
@@ -92,7 +92,8 @@ class MemoryMedium:
 
 
 class MemoryStore(MetadataStore):
-    """See the module. `check` as for `Shapes`: a model checker whose records are right by construction may leave it out."""
+    """The in-memory reference metadata store, with fault injection. With `sync=False`, commits become durable only at `sync()`.
+    Set `full` to simulate a full disk. `check=False` skips record validation."""
 
     def __init__(
         self, schema: Schema, *, owner: str = "", shard: int = 0, store_id: str = "", sync: bool = True, check: bool = True,
@@ -164,7 +165,7 @@ class MemoryStore(MetadataStore):
     # ---- on command ------------------------------------------------------------------------------------------
 
     def inject(self, *faults: Fault) -> None:
-        """The next commits meet these faults, in this order, one each."""
+        """Inject these faults into the next commits, one each, in order."""
         self._faults.extend(faults)
 
     def sync(self) -> None:
@@ -177,8 +178,8 @@ class MemoryStore(MetadataStore):
         return len(self._medium.unsynced)
 
     def crash(self, lost: int | None = None) -> None:
-        """A power cut: the last `lost` unsynced commits are gone (all of them if None), each as a whole, and this handle is a
-        new one that has claimed no term. Faults that were injected and not met are forgotten."""
+        """Simulate a power failure: lose the last `lost` unsynced commits (all if None), each atomically. The handle is reopened
+        without a term, and pending injected faults are cleared."""
         count = self.unsynced if lost is None else lost
         if not 0 <= count <= self.unsynced:
             raise ValueError(f"cannot lose {lost} commits: {self.unsynced} are not durable")
@@ -188,7 +189,7 @@ class MemoryStore(MetadataStore):
         self._open()
 
     def reopen(self) -> None:
-        """Close and open again: everything is there, no term is claimed."""
+        """Close and reopen the store. All data is kept, and the handle has no term."""
         self._open()
 
     def rival(self) -> Self:
@@ -205,7 +206,7 @@ class MemoryStore(MetadataStore):
         return twin
 
     def frozen(self) -> tuple[Any, ...]:
-        """All that a reader sees as one hashable value: `(term, ((table, ((key bytes, plain record), ...)), ...))`."""
+        """Return the visible state as one hashable value: `(term, ((table, ((key bytes, plain record), ...)), ...))`."""
         tables = self._medium.tables
         return self.term, tuple((table, tuple(sorted(tables[table].items()))) for table in self.tables)
 

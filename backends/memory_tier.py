@@ -25,15 +25,15 @@ class _Fault:
 
 
 class MemoryTier(VolatileTier):
-    """Blocks in a dictionary. Serves as any tier, and, shared by several nodes of one process, as a remote store.
+    """A dictionary-backed tier with fault injection. Shared by several nodes in one process, it can act as a shared store.
 
-    `durable` says what `crash` leaves. `capacity_bytes` None means no limit. Faults are commands:
+    If `durable`, sealed data survives `crash`. A `capacity_bytes` of None means no limit.
 
-        tier.fail("load", TierIo("no"), times=2)     the next two loads raise
-        tier.corrupt(copy, block)                    one bit of what is kept is turned
-        tier.lose(copy)                              the medium has lost it
-        tier.delay() ... tier.resume()               work is done, but its completion is withheld (`InlineByteWork.poll`)
-        tier.crash()                                 the process or machine has died and starts again
+        tier.fail("load", TierIo("no"), times=2)     # the next two loads raise
+        tier.corrupt(copy, block)                    # flip one stored bit
+        tier.lose(copy)                              # lose the copy
+        tier.delay() ... tier.resume()               # withhold completions (`InlineByteWork.poll`)
+        tier.crash()                                 # crash and restart
     """
 
     def __init__(self, *, capacity_bytes: int | None = None, durable: bool = False) -> None:
@@ -49,13 +49,13 @@ class MemoryTier(VolatileTier):
     # -- faults --
 
     def fail(self, operation: str, error: TierError | None = None, times: int = 1) -> None:
-        """Let the next `times` calls of `operation` (a method of the contract) raise `error`, before they do anything."""
+        """Make the next `times` calls of the method `operation` raise `error` without any effect."""
         if operation not in OPERATIONS:
             raise TierRefused(f"unknown operation {operation!r}: choose one of {', '.join(OPERATIONS)}")
         self._faults.append(_Fault(operation, error or TierIo(f"{operation} failed (injected fault)"), times))
 
     def corrupt(self, copy: CopyId, block: int = 0) -> None:
-        """Turn one bit of the kept bytes of `block`, in every instance of `copy`."""
+        """Flip one stored bit of `block` in every instance of `copy`."""
         for key, kept in self._bytes.items():
             if key[0] == copy and key[2] == block and kept:
                 self._bytes[key] = bytes([kept[0] ^ 1]) + kept[1:]
@@ -73,7 +73,7 @@ class MemoryTier(VolatileTier):
         self.delayed = False
 
     def crash(self) -> None:
-        """Start again: what was unsealed is gone; a tier that is not durable is empty. Faults on command end too."""
+        """Simulate a restart: drop unsealed data (all data unless durable) and clear injected faults."""
         for holding in list(self._held.values()):
             if not (self.durable and holding.sealed):
                 super().release(holding.instance)
@@ -134,9 +134,9 @@ class MemoryTier(VolatileTier):
 
 
 class PhantomTier(VolatileTier):
-    """Keeps checksums and no bytes, for runs that leave payloads out (`data == ()`): manifests are the same as with bytes.
+    """A tier that stores only checksums, for runs without payloads (`data == ()`). Manifests are the same as with data.
 
-    It believes what the writer announced, so it can't find corruption: it stands in for space and order, not for media.
+    It trusts the writer's checksums, so it models capacity and ordering but cannot detect corruption.
     """
 
     def write(self, instance: Instance, spec: Spec, blocks: Sequence[int], checksums: Sequence[int], data: Payload) -> None:

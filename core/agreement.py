@@ -50,13 +50,13 @@ def lacking(
         elif found.condition is not Condition.VERIFIED:
             yield Finding("violation", "COPY-2", f"{copy_id} is {copy.role.name} at {place}, which has it {found.condition.name}")
         elif copy.role is not RETIRING and found.manifest != state.groups[group_id].manifest:
-            yield Finding("violation", "COPY-1", f"{copy_id} at {place} has other bytes than the record says")
+            yield Finding("violation", "COPY-1", f"{copy_id} at {place} does not match the recorded manifest")
 
 
 def unrest(state: DirectoryState) -> Iterator[Finding]:
     """What the record itself has left to do: holds, groups that are not settled, copies that are coming, going or away."""
     for hold in each(state):
-        yield Finding("leaked_hold", "HOLD-2", f"{hold.id} is still there")
+        yield Finding("leaked_hold", "HOLD-2", f"{hold.id} was not released")
     for group in state.groups.values():
         if (group.state is not LOCAL and group.state is not REMOTE) or group.leaving:
             yield Finding("unsettled", "LIVE-1", f"group {group.id.hex()} is {group.state.name}")
@@ -85,7 +85,7 @@ def _more(state: DirectoryState, place: NodeName, held: Mapping[CopyId, Inventor
     listed = state.copies_at.get(place, {})
     for copy_id, entry in held.items():
         if copy_id not in listed:
-            what = f"{place} has {copy_id} ({entry.condition.name}), which is in no record there"
+            what = f"{place} has {copy_id} ({entry.condition.name}), which is not recorded there"
             yield Finding("orphan_copy", "CAP-1", what)
             continue
         copy = copy_in(state.copies[listed[copy_id]], copy_id)

@@ -30,11 +30,11 @@ INT_MAX = 2**63 - 1
 
 
 class PlainError(PeerError):
-    """Raised when plain data does not have the shape of the class that was asked for. The sender's fault."""
+    """Serialized data does not match the expected class."""
 
 
 class UnknownClass(PlainError):
-    """Raised when the name before a member of a union is none of those that we know."""
+    """A union member has an unknown type tag."""
 
 
 _ATOMS: Final = frozenset((str, bytes, bool, float, type(None)))
@@ -308,9 +308,9 @@ def _unpack_union(members: list[Any]) -> Convert:
             return single(plain)
         tagged = _sequence(plain)
         if len(tagged) != 2 or type(tagged[0]) is not str:
-            raise PlainError(f"expected a name and what it names, got {_show(plain)}")
+            raise PlainError(f"expected a type tag and a value, got {_show(plain)}")
         if tagged[0] not in by_name:
-            raise UnknownClass(f"nothing that belongs here is called {_show(tagged[0])}")
+            raise UnknownClass(f"unknown type tag {_show(tagged[0])}")
         return unpacker(by_name[tagged[0]])(tagged[1])
 
     return unpack_union

@@ -45,16 +45,16 @@ def purge(turn: Turn, body: Purge) -> ItemAnswer | Refusal:
     if turn.tenant not in ("", body.tenant):
         return Refusal("Forbidden", f"the caller's key is for tenant {turn.tenant!r}", check="own_tenant")
     if not body.tenant or len(body.tenant) + len(body.model) > config.key_chars_max:
-        return Refusal("BadRequest", f"a purge names a tenant, with at most {config.key_chars_max} characters", check="tenant")
+        return Refusal("BadRequest", f"a purge needs a tenant, of at most {config.key_chars_max} characters", check="tenant")
     name = name_of(body.tenant, body.model)
     going = [one for one in state.passes if turn.tenant and state.purges[one].tenant == turn.tenant]
     if body.model and name not in going and len(going) >= OF_TENANT:
-        return Refusal("TooManyRecords", f"{OF_TENANT} purges of this tenant are going on", check="of_tenant")
+        return Refusal("TooManyRecords", f"{OF_TENANT} purges of this tenant are in progress", check="of_tenant")
     over = ""
     if name not in state.purges and len(state.purges) >= config.purges_max:
         over = next((known for known, purged in state.purges.items() if purged.gone), "")
         if not over:
-            return Refusal("TooManyRecords", f"{config.purges_max} purges are going on", check="purges_max")
+            return Refusal("TooManyRecords", f"{config.purges_max} purges are in progress", check="purges_max")
     turn.next_revision()
     if over:
         del state.purges[over]

@@ -74,11 +74,11 @@ def _fact(turn: Turn, node: Node, fact: Fact) -> Refusal | None:
         # A whole copy may stay at an awaited node: its inventory decides. An order now would make that one an old one.
         if isinstance(fact, Sealed | CopyDone) and not adopting.is_awaited(state, node.name):
             _unknown(turn, node, fact.copy, None)
-        return Refusal("StaleReport", f"{fact.copy} is in no record", check="listed")
+        return Refusal("StaleReport", f"{fact.copy} is unknown", check="listed")
     group = state.groups[group_id]
     copy = copy_in(state.copies[group_id], fact.copy)
     if copy is None or not _speaks_for(turn, node, group, copy):
-        return Refusal("StaleReport", f"{node.name} does not answer for {fact.copy}", check="speaks_for")
+        return Refusal("StaleReport", f"{node.name} is not responsible for {fact.copy}", check="speaks_for")
     if isinstance(fact, Sealed):
         return _sealed(turn, group, copy, fact.manifest)
     if isinstance(fact, CopyDone | CopyFailed):
@@ -318,7 +318,7 @@ def _regressed(turn: Turn, place: NodeName, copy_id: CopyId) -> bool:
     if copy_id.shard != meta.shard or copy_id.revision <= meta.revision:
         return False
     older = f"StoreRegressed: {place} has {copy_id}, the store ends at revision {meta.revision}"
-    turn.state.halted = f"{older}: it is an old copy. Run `pinfold restore`: it goes on from it, and takes in what is newer"
+    turn.state.halted = f"{older}: the metadata is out of date. Run `pinfold restore` to recover the newer groups"
     return True
 
 

@@ -29,7 +29,7 @@ def beyond(seconds: int) -> int:
     Raises WorldError for a clock that is wrong by a lifetime.
     """
     if seconds * PER_SECOND >> REVISION_BITS:
-        raise WorldError(f"the clock of this machine is {seconds} s after 1970: set it, and restore again")
+        raise WorldError(f"this host's clock reads {seconds} s since 1970: correct it and restore again")
     return seconds * PER_SECOND
 
 

@@ -74,7 +74,7 @@ def _refuse_open(turn: Turn, event: OpenSession, others: int) -> Refusal | None:
     if not config.session_lease_ms_min <= event.lease_ms <= config.session_lease_ms_max:
         return Refusal(
             "BadRequest",
-            f"a session's lease is {config.session_lease_ms_min} to {config.session_lease_ms_max} ms, not {event.lease_ms}",
+            f"a session lease must be {config.session_lease_ms_min} to {config.session_lease_ms_max} ms, got {event.lease_ms}",
             check="session_lease_ms",
         )
     if not event.token or len(event.token) > config.name_chars_max or len(event.name) > config.name_chars_max:
@@ -99,7 +99,7 @@ def speaks(turn: Turn, client: Peer, number: SessionId) -> Session | None:
 def _silence(turn: Turn, number: SessionId) -> Refusal:
     """Why nobody speaks in this session here. Only the shard that opened it knows whether it has ended."""
     if shard_of_session(number) != turn.state.meta.shard:
-        return Refusal("WrongShard", f"session {number} is of shard {shard_of_session(number)}", check="own_shard")
+        return Refusal("WrongShard", f"session {number} belongs to shard {shard_of_session(number)}", check="own_shard")
     return Refusal("SessionEnded", "", check="session_live")
 
 
@@ -173,10 +173,10 @@ def admit(turn: Turn, command: Command) -> Refusal | Answered | None:
         return Refusal("BadRequest", f"low is {command.low}: not between 1 and number {sequence}", check="low")
     if sequence >= command.low + turn.config.window:
         return Refusal(
-            "WindowFull", f"{turn.config.window} unanswered numbers", check="window", retry_after_ms=turn.config.retry_after_ms
+            "WindowFull", f"{turn.config.window} commands in flight", check="window", retry_after_ms=turn.config.retry_after_ms
         )
     if sequence != applied + 1:
-        return Refusal("Early", f"number {applied + 1} comes first", check="in_order", retry_after_ms=turn.config.retry_after_ms)
+        return Refusal("Early", f"expected command {applied + 1}", check="in_order", retry_after_ms=turn.config.retry_after_ms)
     return None
 
 

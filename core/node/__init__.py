@@ -1,17 +1,14 @@
-"""The node machine: owns the bytes of its tiers; one door, `Node.step(event, now) -> Ready`.
+"""The node state machine: manages the data in a node's tiers, driven by `Node.step(event, now) -> Ready`.
 
-Laws:
+1. Memory in use is never reused: a slot is free only after all access has ended and its release has completed (USE-1).
+2. A copy is readable only after this process, or the one that published it, has verified it against its manifest (COPY-1). Reads
+   are verified before they are returned (BYTES-1).
+3. An order takes effect only in the current incarnation and with a number above the last accepted one (FENCE-1).
+4. A refused, late or duplicate event changes nothing.
 
-1. Memory in use is never reused: a slot is free only after nobody touches it and its release is done (USE-1).
-2. A copy is readable only after all its bytes were verified against its manifest (COPY-1), by this boot or by the one that
-   published it, and what is read is compared before it is given away (BYTES-1).
-3. An order has an effect only in the current incarnation and under a number above the last taken (FENCE-1).
-4. A refused, late or repeated event changes nothing.
-
-`Ready.persist` is always empty. An instance in a file tier describes itself (copy id, layout, checksums) and is published
-durably before its completion arrives, and so before the node reports it: that is a node's DUR-1. Bytes in volatile tiers are lost
-with the boot; the directory learns that from the next boot's registration. Incarnations and order numbers come from the
-directory. A new boot gets a new incarnation, so it needs no order number of the old one.
+`Ready.persist` is always empty. An instance in a file tier is self-describing (copy ID, layout, checksums) and is durable before
+the node reports it (DUR-1). Volatile tiers are lost on restart, which the directory learns from the new registration. The
+directory issues incarnations and order numbers. A restarted node gets a new incarnation and needs no earlier order number.
 """
 
 from __future__ import annotations
@@ -32,9 +29,9 @@ Handler = Callable[[Turn, Any], None]
 
 
 class Node:
-    """One boot of one node. `boot` names this life of its memory and is never used again (rule 9).
+    """One run of a node process. `boot` identifies the run and is never reused (rule 9).
 
-    `InstanceFound` events come before the first `Tick`, which registers.
+    Deliver `InstanceFound` events before the first `Tick`, which starts registration.
     """
 
     def __init__(self, config: NodeConfig, boot: str, state: NodeState | None = None) -> None:
@@ -43,18 +40,18 @@ class Node:
         self.state = new_state(config) if state is None else state
 
     def copy(self) -> Node:
-        """An independent machine in the same state; cheap, records are shared."""
+        """Return an independent node in the same state. Cheap, because records are shared."""
         return Node(self.config, self.boot, self.state.copy())
 
     def inventory(self, shard: int = 0) -> list[InventoryEntry]:
-        """What this node has of one shard, in id order; for audits."""
+        """Return this node's copies of one shard in ID order, for audits."""
         return links.inventory_of(self.state, self.config, shard)
 
     def step(self, event: events.NodeEvent, now: int) -> Ready:
-        """Take one event at `now` (ms, the caller's monotonic clock). Raises `TypeError` for what is no event of a node."""
+        """Apply one event at `now` (the caller's monotonic clock, in ms). Raises `TypeError` for an unsupported event."""
         handler = HANDLERS.get(type(event))
         if handler is None:
-            raise TypeError(f"a node takes no {type(event).__name__}")
+            raise TypeError(f"a node does not take {type(event).__name__}")
         turn = Turn(self.state, self.config, self.boot, now)
         handler(turn, event)
         if not turn.quiet:
@@ -64,7 +61,7 @@ class Node:
         return turn.ready(alarm_of(self.state))
 
     def end(self, now: int) -> Ready:
-        """Its last words, when its process ends in good order: its name is free at once, and its copies are absent."""
+        """Return the final messages of a graceful shutdown, which free the node's name and mark its copies absent."""
         turn = Turn(self.state, self.config, self.boot, now)
         links.say_goodbye(turn)
         return turn.ready(None)

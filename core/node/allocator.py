@@ -118,10 +118,10 @@ def _taken(slots: Slots, runs: Runs) -> Iterator[tuple[int, int]]:
     """The bits of `runs`, page by page, of which none may be free or come twice."""
     for (first, many), (after, _) in pairwise([*sorted(runs), (slots.capacity, 0)]):
         if first < 0 or many < 1 or first + many > after:
-            raise InvariantViolation("USE-1", f"slots {first} to {first + many - 1} are given back but are no taken slots")
+            raise InvariantViolation("USE-1", f"freed slots {first} to {first + many - 1} are not allocated slots")
     for number, bits in split(runs, page_slots(slots.capacity)):
         if slots.free[number] & bits:
-            raise InvariantViolation("USE-1", f"of slots {runs} one is given back but was free")
+            raise InvariantViolation("USE-1", f"double free among slots {runs}")
         yield number, bits
 
 

@@ -231,7 +231,7 @@ def step_down(turn: Turn, copy: Copy, place: Place, spare: Place, *, bad: bool =
     source, target = place.instance.tier, spare.instance.tier
     again = turn.allocate(copy.id, copy.spec, target)
     if again is None:
-        raise InvariantViolation("CAP-1", f"the spare of {copy.id} lies in slots of others")
+        raise InvariantViolation("CAP-1", f"the spare of {copy.id} overlaps another copy's slots")
     turn.state.moves[copy.id] = LocalMove(copy.id, source, target, extra=bad)
     copy = turn.set_place(copy, evolve(spare, slots=again.slots, stage=Stage.VERIFIED))
     turn.set_place(copy, evolve(place, stage=Stage.RETIRING))

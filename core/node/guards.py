@@ -68,7 +68,7 @@ def acquire(turn: Turn, request: Acquire) -> None:
     if reason or copy is None:
         turn.deny(request, reason, check=check)
     elif not request.owner.startswith(turn.config.owners):
-        turn.deny(request, "BadRequest", "this node would not hear of the owner's end: use Read or Write", check="owner_is_known")
+        turn.deny(request, "BadRequest", "this node cannot detect the owner's exit: use Read or Write", check="owner_is_known")
     elif len(state.guards) >= turn.config.guards_max:
         turn.deny(request, "Overloaded", check="guards_max")
     else:

@@ -44,7 +44,7 @@ def nothing_in_use_is_released(state: NodeState, _config: NodeConfig) -> None:
             key = (copy.id, place.instance.tier)
             if place.stage is Stage.RELEASING:
                 _must(key not in state.touched, "USE-1", f"{copy.id} is released under {state.touched.get(key)} guards")
-                _must(key in releases or key in state.unreleased, "USE-1", f"nobody releases {copy.id}")
+                _must(key in releases or key in state.unreleased, "USE-1", f"no release is running for {copy.id}")
             else:
                 _must(key not in releases, "USE-1", f"{copy.id} is released in stage {place.stage.name}")
             if place.stage is Stage.RETIRING:
@@ -104,7 +104,7 @@ def readable_is_verified(state: NodeState, _config: NodeConfig) -> None:
     """COPY-1: a place may be given to readers only in a copy that was verified against a manifest."""
     for copy in state.copies.values():
         if copy.condition is Condition.VERIFIED:
-            _must(copy.manifest != b"", "COPY-1", f"{copy.id} is verified against nothing")
+            _must(copy.manifest != b"", "COPY-1", f"{copy.id} is verified without a manifest")
             _must(not copy.failed and copy.ending is None, "COPY-1", f"{copy.id} failed, or its write goes on")
         else:
             ready = any(place.stage in (Stage.VERIFIED, Stage.SPARE) for place in copy.places)
@@ -124,7 +124,7 @@ def verified_has_a_place(state: NodeState, _config: NodeConfig) -> None:
             for place in copy.places
             if place.stage is Stage.VERIFIED and place.instance.tier == tier
         }
-        _must(there == set(warmth), "COPY-2", f"warmth of {tier.name} is not its verified copies")
+        _must(there == set(warmth), "COPY-2", f"the LRU list of {tier.name} differs from its verified copies")
 
 
 def freeing_is_final(state: NodeState, _config: NodeConfig) -> None:

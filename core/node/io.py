@@ -64,9 +64,9 @@ def write(turn: Turn, request: Write) -> None:
     if count > turn.config.request_blocks_max:
         turn.deny(request, "TooLarge", check="request_blocks_max")
     elif bad_blocks(request.blocks, len(copy.spec.sizes)):
-        turn.deny(request, "BadRequest", "blocks are distinct indices into the group's sizes", check="blocks_in_range")
+        turn.deny(request, "BadRequest", "block indexes must be distinct and in range", check="blocks_in_range")
     elif len(request.checksums) != count or len(request.data) not in (0, count):
-        turn.deny(request, "BadRequest", "one checksum and one buffer per block", check="lengths_equal")
+        turn.deny(request, "BadRequest", "expected one checksum and one buffer per block", check="lengths_equal")
     elif too_many(turn, Kind.STORE, turn.config.writes_max):
         turn.deny(request, "Overloaded", check="writes_max")
     else:
@@ -77,7 +77,7 @@ def write(turn: Turn, request: Write) -> None:
                 return
             if running & mask:
                 # nobody can say which of two stores to one block is the later one
-                turn.deny(request, "Overloaded", "a block of these is being stored", check="one_store_per_block")
+                turn.deny(request, "Overloaded", "one of these blocks is already being written", check="one_store_per_block")
                 return
         instance = copy.places[0].instance
         job = turn.begin(
@@ -277,7 +277,7 @@ def read(turn: Turn, request: Read) -> None:
     elif len(request.blocks) > turn.config.request_blocks_max:
         turn.deny(request, "TooLarge", check="request_blocks_max")
     elif bad_blocks(request.blocks, len(copy.spec.sizes)):
-        turn.deny(request, "BadRequest", "blocks are distinct indices into the group's sizes", check="blocks_in_range")
+        turn.deny(request, "BadRequest", "block indexes must be distinct and in range", check="blocks_in_range")
     elif too_many(turn, Kind.LOAD, turn.config.reads_max):
         turn.deny(request, "Overloaded", check="reads_max")
     else:

@@ -186,7 +186,7 @@ def _make_way(turn: Turn, tier: Tier) -> None:
         copy = state.copies[next(iter(spares))]
         spare = spare_of(copy)
         if spare is None:
-            raise InvariantViolation("CAP-1", f"{copy.id} is listed as a spare of {tier.name}, and is none")
+            raise InvariantViolation("CAP-1", f"{copy.id} is wrongly listed as a spare of {tier.name}")
         turn.set_place(copy, evolve(spare, stage=Stage.RETIRING))
         settle(turn, copy.id)
 
@@ -237,7 +237,7 @@ def moved(turn: Turn, work: Work, event: InstanceCloned) -> None:
     copy = turn.state.copies[work.copy]
     source, target = place_of(copy, move.source), place_of(copy, move.target)
     if source is None or target is None:
-        raise InvariantViolation("USE-1", f"a place of {copy.id} went under the clone that guarded it")
+        raise InvariantViolation("USE-1", f"an instance of {copy.id} was released during its clone")
     if copy.condition is Condition.VERIFIED and target.stage is Stage.FILLING:
         if event.manifest != copy.manifest:
             _give_up(turn, copy, target)

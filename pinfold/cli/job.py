@@ -9,12 +9,12 @@ from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 from types import FrameType, TracebackType
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import TYPE_CHECKING, Final, Self
 
 import click
 
 from ..core.directory.policies import POLICIES
-from ..settings.units import parse_size_bytes
+from ..settings.units import about_size, parse_size_bytes
 from .shared import F, Given, pass_given, shared
 
 if TYPE_CHECKING:
@@ -130,14 +130,20 @@ def _conclude(given: Given, report: Report, page: Path | None) -> int:
 
 
 def _lines(report: Report) -> list[str]:
-    figures: dict[str, Any] = report.to_json()
-    shown = (
-        "seconds", "requests", "blocks", "hit_rate", "ops_per_s", "bytes_verified", "moves_committed", "moves_aborted",
-        "evictions", "demotions", "retries", "stale_routes", "degraded", "faults", "kills", "pauses", "violations",
-        "wrong_bytes", "leaked_holds", "orphan_copies",
-    )  # fmt: skip
-    lines = [f"{name:16} {figures[name]}" for name in shown]
-    lines += [f"recovered from   {name}: {seconds} s" for name, seconds in figures["recovery_s"].items()]
+    """A short summary. `--json` has every figure."""
+    tally = report.tally
+    rows = {
+        "workload": f"{tally.requests:,} requests, {tally.blocks:,} blocks in {report.seconds:.1f} s"
+        f" ({report.to_json()['ops_per_s']:,.0f} operations/s)",
+        "cache": f"{tally.hit_rate:.1%} hit rate, {report.evictions:,} evictions, {report.demotions:,} demotions",
+        "migrations": f"{report.moves_committed:,} completed, {report.moves_aborted:,} aborted",
+        "clients": f"{tally.retries:,} retries, {tally.stale_routes:,} stale routes, {tally.degraded:,} degraded requests",
+        "faults": f"{len(report.faults)} injected",
+        **{f"  {name}": f"recovered in {seconds:.2f} s" for name, seconds in report.recovery_s.items()},
+        "data": f"{about_size(tally.bytes_verified)} verified, {tally.wrong_bytes} wrong bytes",
+        "audit": f"{report.violations} violations, {report.leaked_holds} leaked holds, {report.orphan_copies} orphaned copies",
+    }
+    lines = [f"{name:16} {text}" for name, text in rows.items()]
     lines += [f"{count:<16} {what}" for what, count in report.losses.items()]
     lines += [f"{name:16} {one.told}" for name, one in report.growth.items()]
     return [*lines, *_problems(report), "passed" if report.ok else "FAILED"]

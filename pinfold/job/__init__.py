@@ -1,7 +1,7 @@
-"""The main job: a cluster under a trace, with faults or without, and a judgement at the end (`pinfold demo`, `replay`, `soak`).
+"""Workloads that replay a trace on a cluster and audit the result (`pinfold demo`, `replay` and `soak`).
 
-`demo` runs it; `client` and `mover` are its workers, each a process; `faults` breaks things meanwhile; `audit` compares what the
-directory has stored with what nodes have; `report` has the figures, and `plot` draws them. `soak` goes on for as long as it is
-told, with a `keeper` whose groups may not be lost; `gauge` looks at what processes use. `embedded` plays a trace in one process.
-`trace` reads traces, `workload` makes them.
+`demo` runs a workload, with `client` and `mover` as worker processes, while `faults` injects failures. `audit` compares the
+directory's metadata with the nodes' inventories. `report` collects the results and `plot` charts them. `soak` adds a `keeper`,
+whose groups must survive, and `gauge`, which samples resource usage. `embedded` replays in one process. `trace` reads traces and
+`workload` generates them.
 """

@@ -63,7 +63,7 @@ def _page(wire: ClientWire, endpoint: str, after: CopyId, token: str) -> CopiesL
         for _, message in wire.poll(REPEAT_MS):
             if isinstance(message, CopiesListed) and message.token == token:
                 return message
-    raise WorldError(f"the node at {endpoint} does not tell its inventory")
+    raise WorldError(f"the node at {endpoint} did not return its inventory")
 
 
 def objects(folder: Path) -> tuple[list[InventoryEntry], list[Finding]]:
@@ -91,7 +91,7 @@ def restless(state: DirectoryState, stores: Mapping[str, Path]) -> list[str]:
     for name, folder in stores.items():
         store = RemoteDirectoryStore(folder)
         listed = state.copies_at.get(NodeName(name), {})
-        found += [f"object {copy} in {name} is in no record" for copy in store.copies() if copy not in listed]
+        found += [f"object {copy} in {name} is orphaned" for copy in store.copies() if copy not in listed]
         store.close()
     return found
 

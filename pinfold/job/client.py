@@ -202,7 +202,7 @@ class ReplayingClient:
                 self.tally.refused(outcome.reason)
                 self._degraded = True
                 if outcome.reason not in self.job.explained:
-                    self.problems.append(f"{operation} was refused, and nothing explains it: {outcome.refusal}")
+                    self.problems.append(f"{operation} was unexpectedly refused: {outcome.refusal}")
         return outcomes
 
 

@@ -285,7 +285,7 @@ class JobRun:
         if line is None:
             code = worker.process.wait(QUIET_S)
             if code != 0:
-                raise WorldError(f"{worker.name} ended with exit code {code}: {worker.last_words()}")
+                raise WorldError(f"{worker.name} exited with code {code}: {worker.last_words()}")
             return
         worker.ready = True
         if "tally" in line:
@@ -295,9 +295,9 @@ class JobRun:
 
     def _look_for_the_dead(self, cluster: LocalCluster, known: str = "") -> None:
         for member in [member for member in cluster.ended() if member.name != known]:
-            raise WorldError(f"{member.name} ended by itself with exit code {member.exit_code}: {member.last_words()}")
+            raise WorldError(f"{member.name} exited unexpectedly with code {member.exit_code}: {member.last_words()}")
         if time.monotonic() - self._moved_at > STUCK_S:
-            raise WorldError(f"no request was done for {STUCK_S:.0f} s; {self._done} of {len(self.requests)} were")
+            raise WorldError(f"no progress for {STUCK_S:.0f} s; {self._done} of {len(self.requests)} requests completed")
 
     # ---- the client that dies --------------------------------------------------------------------------------
 
@@ -339,19 +339,19 @@ class JobRun:
         """Wait until nothing is under way any more (LIVE-1). What still is, is a problem."""
         stores = {STORE: self.data / "stores" / STORE}
         until = time.monotonic() + self.quiet_s
-        left = ["nothing was looked at"]
+        left = ["no status was received"]
         while left and time.monotonic() < until:
             time.sleep(0.5)
             left = restless(stored_state(cluster.store_folder), stores)
         self._look_for_the_dead(cluster)
         if left:
-            self._violated(f"LIVE-1: not at rest after {self.quiet_s:.0f} s: {'; '.join(left[:5])} ({len(left)} in all)")
+            self._violated(f"LIVE-1: not quiescent after {self.quiet_s:.0f} s: {'; '.join(left[:5])} ({len(left)} in total)")
 
     def _judge(self, cluster: LocalCluster) -> None:
         """Stop the directory, so that nothing changes, and audit what it has stored against what the nodes have."""
         code = cluster.terminate(DIRECTORY)
         if code != 0:
-            self._violated(f"the directory ended with exit code {code}: {cluster.directory.last_words()}")
+            self._violated(f"the directory exited with code {code}: {cluster.directory.last_words()}")
         asked = {
             "config": str(cluster.config_file),
             "data": str(cluster.store_folder),
@@ -364,7 +364,7 @@ class JobRun:
         )  # fmt: skip
         report = self.report
         if audit.returncode != 0:
-            self._violated(f"the audit ended with exit code {audit.returncode}: {audit.stderr.strip()[-2_000:]}")
+            self._violated(f"the audit exited with code {audit.returncode}: {audit.stderr.strip()[-2000:]}")
             return
         for kind, invariant, what in json.loads(audit.stdout):
             report.problems.append(f"{invariant}: {what}")

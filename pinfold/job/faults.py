@@ -154,11 +154,11 @@ class Faults:
             self.found.append(fault)
             fault.recovery_s = step()
             self.over += 1
-            self._say(f"{name}: well again after {fault.recovery_s:.2f} s")
+            self._say(f"{name}: recovered after {fault.recovery_s:.2f} s")
 
     def _node(self, name: str, more: int) -> float:
         """A node dies with its memory, and comes back with its disk when so many requests more are done."""
-        self._say(f"node {name} is killed after {self.progress.done} requests")
+        self._say(f"killing node {name} after {self.progress.done} requests")
         before = self._incarnation(name)
         begun = time.monotonic()
         self._kill(name)
@@ -170,7 +170,7 @@ class Faults:
 
     def _directory(self) -> float:
         """The directory dies and comes back. Its counters die with it, so they are read first."""
-        self._say(f"the directory is killed after {self.progress.done} requests")
+        self._say(f"killing the directory after {self.progress.done} requests")
         self.watch.look()
         begun = time.monotonic()
         self._kill(DIRECTORY)
@@ -190,7 +190,7 @@ class Faults:
             if not any(self._holds(held.session, group) for group in held.groups):
                 return time.monotonic() - begun
             time.sleep(LOOK_S)
-        raise WorldError(f"holds of the dead session {held.session} were there after {RECOVER_S:.0f} s (HOLD-2)")
+        raise WorldError(f"holds of the dead session {held.session} remained after {RECOVER_S:.0f} s (HOLD-2)")
 
     def _holds(self, session: str, group: GroupId) -> bool:
         told = probe.ask(self.cluster.endpoint, lambda client, token: Describe(client, token, group), 5_000)
@@ -198,7 +198,7 @@ class Faults:
 
     def _pause(self, name: str) -> float:
         """A node stands still until the directory has given up on it, and then goes on as if nothing had been."""
-        self._say(f"node {name} is paused after {self.progress.done} requests")
+        self._say(f"pausing node {name} after {self.progress.done} requests")
         self.pauses += 1
         before = self._incarnation(name)
         begun = time.monotonic()
@@ -229,14 +229,14 @@ class Faults:
             line = line_of(status, name)
             return line is not None and not line.alive
 
-        self.watch.wait_for(f"the lease of node {name} is over", has_lapsed, RECOVER_S)
+        self.watch.wait_for(f"the lease of node {name} has expired", has_lapsed, RECOVER_S)
 
     def _await_first_words(self) -> None:
         """Until the directory takes a command, and has it on disk."""
         with Caller(self.cluster.endpoint, "first-words") as caller:
             outcome = caller.call(Do(ReleaseRequest("none")), int(RECOVER_S * 1_000))
             if outcome.refusal is not None:
-                raise WorldError(f"the directory did not come back: {outcome.refusal}")
+                raise WorldError(f"the directory did not recover: {outcome.refusal}")
 
     def _await_ready(self, name: str, incarnation_after: int) -> None:
         def ready(status: StatusReport) -> bool:

@@ -76,7 +76,7 @@ class Keeper(ReplayingClient):
             if group in silent:
                 self.silent[group] = since
             if now - since > PATIENCE_S and group in silent:
-                self.problems.append(f"LIVE-1: {group.hex()} is not gone, and can't be read for {PATIENCE_S:.0f} s")
+                self.problems.append(f"LIVE-1: {group.hex()} exists but has been unreadable for {PATIENCE_S:.0f} s")
                 self._let_go([group])
         return [group for group in asked if group in self.kept and group not in self.silent]
 

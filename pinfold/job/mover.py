@@ -75,7 +75,7 @@ class Mover:
         if outcome.refusal is not None:
             self.tally.refused(outcome.reason)
             if outcome.reason not in self.expected:
-                self.problems.append(f"{operation} was refused, and nothing explains it: {outcome.refusal}")
+                self.problems.append(f"{operation} was unexpectedly refused: {outcome.refusal}")
         return outcome
 
 

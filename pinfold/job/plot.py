@@ -252,7 +252,7 @@ def hit_rate_curve(curves: Mapping[int, Sequence[tuple[int | None, float]]], cap
     end = 4 * max(bounds, default=1)
     series = [
         Series(
-            f"{size} block{'s' if size > 1 else ''} a group",
+            f"{size} block{'s' if size > 1 else ''} per group",
             [(end if capacity is None else capacity, rate) for capacity, rate in points],
         )
         for size, points in sorted(curves.items())

@@ -341,7 +341,7 @@ class Report:
         lines = []
         if self.samples:
             so_far = [(one.requests, _rate(one.hit_blocks, one.blocks)) for one in self.samples]
-            lines = [plot.Series("of the whole run so far", so_far), plot.Series("of late", self._recent_rates())]
+            lines = [plot.Series("cumulative", so_far), plot.Series("recent", self._recent_rates())]
         return plot.line_chart("Hit rate over progress", lines, "requests done", 1.0, percent=True, marks=self._marks())
 
     def _recent_rates(self) -> list[plot.Point]:
@@ -358,7 +358,7 @@ class Report:
         lines = [
             plot.Series(tier, [(one.requests, one.fill[tier]) for one in self.samples if tier in one.fill]) for tier in tiers
         ]
-        return plot.line_chart("Fill by tier over progress", lines, "requests done", 1.0, percent=True, marks=self._marks())
+        return plot.line_chart("Tier usage over progress", lines, "requests done", 1.0, percent=True, marks=self._marks())
 
     def _usage_charts(self) -> list[str]:
         return usage_charts([(one.requests, one.usage) for one in self.samples if one.usage], self._marks())

@@ -144,7 +144,7 @@ class SoakFaults(Faults):
 
     def _stop(self, name: str) -> float:
         """SIGTERM, as for a new release, and the next life at once."""
-        self._say(f"{name} is stopped after {self.progress.done} requests")
+        self._say(f"stopping {name} after {self.progress.done} requests")
         self.watch.look()
         before, begun = self._incarnation(name), time.monotonic()
         line = line_of(self.watch.latest, name) if self.watch.latest is not None else None
@@ -153,7 +153,7 @@ class SoakFaults(Faults):
         self.down = name
         code = self.cluster.terminate(name)
         if code != 0:
-            raise WorldError(f"{name} was asked to end, and ended with exit code {code}: {self._member(name).last_words()}")
+            raise WorldError(f"{name} exited with code {code} on shutdown: {self._member(name).last_words()}")
         in_time = time.monotonic() - begun < node_stop_s
         self._rule, self._room = STOPPED, room if in_time else 0
         self._restart(name)
@@ -166,7 +166,7 @@ class SoakFaults(Faults):
     # ---- what stands still, and what is full -----------------------------------------------------------------
 
     def _pause_directory(self) -> float:
-        self._say(f"the directory is paused after {self.progress.done} requests")
+        self._say(f"pausing the directory after {self.progress.done} requests")
         begun = time.monotonic()
         self.pauses += 1
         self.cluster.pause(DIRECTORY)
@@ -179,7 +179,7 @@ class SoakFaults(Faults):
         """Past its lease: it finds its pins gone, and goes on."""
         clients = self._clients()
         client = clients[self._draw.below(len(clients))]
-        self._say(f"client {client.name} is paused after {self.progress.done} requests")
+        self._say(f"pausing client {client.name} after {self.progress.done} requests")
         begun = time.monotonic()
         self.pauses += 1
         client.process.send_signal(signal.SIGSTOP)
@@ -201,7 +201,7 @@ class SoakFaults(Faults):
         def well(status: StatusReport) -> bool:
             return not status.trouble and all(line.alive and line.ready for line in status.nodes)
 
-        self.watch.wait_for("everything is taken again after a full disk", well, RECOVER_S)
+        self.watch.wait_for("writes succeed again after a full disk", well, RECOVER_S)
         return time.monotonic() - begun
 
     def _limit_files(self, name: str, limit: int) -> None:
@@ -284,7 +284,7 @@ class SoakRun(JobRun):
         self.report.losses = {"acknowledged and held": kept} | {rule: by_rule[rule] for rule in RULES}
         if by_rule[""]:
             first = next(group for group in lost if group not in risks)
-            self._violated(f"DUR-1: {by_rule['']} groups that were held are lost, and no rule allows it; one is {first.hex()}")
+            self._violated(f"DUR-1: {by_rule['']} held groups were lost unexpectedly, including {first.hex()}")
 
     def _judge(self, cluster: LocalCluster) -> None:
         super()._judge(cluster)
@@ -297,4 +297,4 @@ class SoakRun(JobRun):
         said = (checked.stdout or checked.stderr).strip()
         self._say(said)
         if checked.returncode != 0:
-            self._violated(f"the history of the clients could not have happened: {said[-2_000:]}")
+            self._violated(f"the client history is inconsistent: {said[-2000:]}")

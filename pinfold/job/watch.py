@@ -84,7 +84,7 @@ class Watch:
             if found is not None and check(found):
                 return
             time.sleep(0.05)
-        raise WorldError(f"within {timeout_s:.0f} s it did not come to this: {what}")
+        raise WorldError(f"timed out after {timeout_s:.0f} s waiting until {what}")
 
     def _run(self) -> None:
         while not self._stop.wait(LOOK_S):

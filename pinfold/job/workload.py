@@ -209,7 +209,7 @@ def payload(group: GroupId, block: int, block_bytes: int) -> bytes:
     everything.
     """
     if block < 0 or block_bytes < 0:
-        raise ValueError(f"a block has a place and a size, got {block} and {block_bytes}")
+        raise ValueError(f"invalid block index {block} or size {block_bytes}")
     seed = shake_128(b"pinfold-bytes-1" + block.to_bytes(8, "big") + group)
     if block_bytes <= _BODY_BYTES:
         return seed.digest(block_bytes)

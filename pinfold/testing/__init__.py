@@ -1,6 +1,6 @@
-"""What others test with: the conformance kits, the known-bad backends that show what the kits see, and the fakes.
+"""Conformance test suites for custom backends, fakes with fault injection, and faulty backends that validate the suites.
 
-A backend of your own passes the kit of its kind when a subclass of it, with the hooks given, is green under pytest.
+To test a backend, subclass the suite for its kind, implement the hooks and run it with pytest.
 """
 
 from __future__ import annotations

@@ -21,13 +21,13 @@ from .stores import StoreConformance
 
 
 class BadStore(MemoryStore):
-    """`seen_by`: the tests of the kit that fail on it, the one that was made for it first; all others pass."""
+    """A deliberately faulty store. `seen_by` lists exactly the tests that it fails, the targeted one first."""
 
     seen_by: ClassVar[tuple[str, ...]] = ()
 
 
 class MemoryStoreKit(StoreConformance):
-    """The kit over stores of class `kind`, the reference store or one made from it."""
+    """The store suite applied to `kind`: `MemoryStore` or a subclass."""
 
     kind: type[MemoryStore] = MemoryStore
 
@@ -536,4 +536,4 @@ class TakesAnyTerm(BadStore):
 BAD_STORES: Final[tuple[type[BadStore], ...]] = tuple(
     kind for kind in list(vars().values()) if inspect.isclass(kind) and issubclass(kind, BadStore) and kind.seen_by
 )
-"""All of them. `MemoryStore` itself passes the whole kit."""
+"""All deliberately faulty stores. `MemoryStore` itself passes the suite."""

@@ -33,7 +33,7 @@ Loaded = tuple[tuple[int, ...], Payload]
 
 
 class MemoryTierKit(TierConformance):
-    """The kit over `MemoryTier`, used as a slab."""
+    """The tier suite applied to `MemoryTier`, used as a slab."""
 
     slots = 64
     make: Callable[..., ByteTier] = MemoryTier
@@ -285,7 +285,7 @@ class AnswersWhenClosed(MemoryTier):
 
 @define(frozen=True)
 class BadTier:
-    """`tier`, run under `kit`, fails the kit test `test` and passes all others."""
+    """A deliberately faulty `tier` that fails only `test` of the suite `kit`."""
 
     tier: type
     kit: type[TierConformance]
@@ -297,7 +297,7 @@ class BadTier:
 
 
 class SsdTierKit(FileTierConformance):
-    """The kit over `SsdTier`."""
+    """The tier suite applied to `SsdTier`."""
 
     exclusive = True
     make: Callable[..., FolderTier] = SsdTier

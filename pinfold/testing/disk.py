@@ -36,7 +36,7 @@ class RecordingFiles(Files):
         self.log: list[Operation] = []
 
     def mark(self, text: str) -> None:
-        """Note that something is known to the outside now: `crash_images` gives the marks before each crash."""
+        """Record an externally visible event. `crash_images` reports the marks that precede each crash."""
         self.log.append(Operation("mark", text))
 
     def create(self, name: str, size: int) -> None:
@@ -81,14 +81,14 @@ class FailingFiles(RecordingFiles):
 
 @define(frozen=True)
 class CrashImage:
-    """What may be on the disk after a power loss: file contents by name, and the marks that were set before it."""
+    """A possible disk state after a power failure: file contents by name, and the marks set before it."""
 
     files: dict[str, bytes]
     marks: tuple[str, ...]
     story: str
 
     def write_to(self, directory: Path) -> None:
-        """Make `directory` (new) look like the image."""
+        """Write the image to the new folder `directory`."""
         directory.mkdir()
         for name, content in self.files.items():
             (directory / name).write_bytes(content)
@@ -142,7 +142,7 @@ class _Disk:
 
 
 def crash_images(log: Sequence[Operation]) -> Iterator[CrashImage]:
-    """The images after each prefix of `log`: names as last synced or as now, bytes as last synced, as now, or torn."""
+    """Yield the crash images after each prefix of `log`, with synced or current names and synced, current or torn data."""
     disk = _Disk()
     seen: set[tuple[object, ...]] = set()
     for number, operation in enumerate(log):

@@ -14,7 +14,7 @@ from pinfold.core.ids import CopyId, Key, Layout, Tier, group_id, manifest_hash
 
 @define(frozen=True)
 class Sample:
-    """One copy to be kept: where, what, and what is known of it."""
+    """A test copy: its instance, spec, data and checksums."""
 
     instance: Instance
     spec: Spec
@@ -44,7 +44,7 @@ def make_sample(
     checksum: str = "crc32",
     tier: Tier = Tier.SSD,
 ) -> Sample:
-    """Copy `number`: another number gives other bytes and, unless `sizes` are given, other sizes (one block is empty)."""
+    """Build test copy `number`. The data, and the sizes unless given, depend on the number (one block is empty)."""
     sizes = sizes or (90 + number % 7, 0, 100, 41 + number % 11)
     key = Key("tenant", "model", "r1", Layout(), f"prefix-{number}", len(sizes))
     data = tuple(content(number, block, size) for block, size in enumerate(sizes))

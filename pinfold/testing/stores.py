@@ -1,14 +1,14 @@
-"""The conformance kit for metadata stores: a class to subclass, a test for each duty of `backends.base.MetadataStore`.
+"""The conformance test suite for `backends.base.MetadataStore`.
 
     class TestMyStore(StoreConformance):
-        def make_store(self, schema): ...         # a new, empty store
-        def reopen(self, store): ...              # close it, open the same again
-        def crash(self, store): ...               # pull the plug, open what is left
+        def make_store(self, schema): ...         # create an empty store
+        def reopen(self, store): ...              # close and reopen it
+        def crash(self, store): ...               # simulate a power failure and reopen it
 
-pytest collects the subclass; `run_store_kit` runs it without pytest. `usurp` and `inject` are optional: where they are not
-given, the tests that need them are skipped and say so. `pinfold.testing.bad_stores` has, for each test, a store that fails it.
+pytest collects the subclass, or `run_store_kit` runs it directly. Tests that need the optional hooks `usurp` and `inject` are
+skipped without them. For each test, `pinfold.testing.bad_stores` has a store that fails it.
 
-`StoreContents` has the tests of exactness, order and isolation, `StoreConformance` adds crashes, outcomes and terms.
+`StoreContents` tests round-tripping, ordering and isolation. `StoreConformance` adds crashes, outcomes and terms.
 """
 
 from __future__ import annotations
@@ -58,11 +58,11 @@ def refused(call: Callable[[], Any], kind: type[Exception], what: str) -> None:
         got = call()
     except kind:
         return
-    raise AssertionError(f"{what}: answered {got!r} instead of raising {kind.__name__}")
+    raise AssertionError(f"{what}: returned {got!r} instead of raising {kind.__name__}")
 
 
 def run_store_kit(kit: StoreKit) -> dict[str, str]:
-    """Run all tests of `kit`: the names of those that failed, with what they said. Skipped ones are not in it."""
+    """Run a store suite without pytest. Returns the failed tests by name, with their errors. Skipped tests are omitted."""
     failed = {}
     for name in sorted(name for name in dir(kit) if name.startswith("test_")):
         try:
@@ -75,29 +75,29 @@ def run_store_kit(kit: StoreKit) -> dict[str, str]:
 
 
 class StoreKit(ABC):
-    """Three hooks that a subclass must give, two that it may. Stores that a failed test leaves open are left to the subclass."""
+    """The three required and two optional hooks of the store suite. The subclass closes stores that a failed test leaves open."""
 
     # ---- what a subclass gives -------------------------------------------------------------------------------
 
     @abstractmethod
     def make_store(self, schema: Mapping[str, Any]) -> MetadataStore:
-        """A new, empty store for `schema`, apart from every other."""
+        """Create a new, empty, independent store for `schema`."""
 
     @abstractmethod
     def reopen(self, store: MetadataStore) -> MetadataStore:
-        """Close `store` in good order and open the same again."""
+        """Close `store` cleanly and reopen it."""
 
     @abstractmethod
     def crash(self, store: MetadataStore) -> MetadataStore:
-        """End `store` as a power cut would, at this instant, and open what is left."""
+        """Simulate a power failure of `store` and reopen it."""
 
     def usurp(self, store: MetadataStore, term: int) -> None:
-        """Another writer claims `term` on the same store, past any lock, while `store` stays open."""
-        raise SkipTest("this store cannot be opened by a second writer here")
+        """Claim `term` from a second writer, bypassing any lock, while `store` stays open."""
+        raise SkipTest("the `usurp` hook is not implemented")
 
     def inject(self, store: MetadataStore, fault: Fault) -> None:
-        """The next commit of `store` meets `fault`."""
-        raise SkipTest("this store has no faults to inject here")
+        """Inject `fault` into the next commit of `store`."""
+        raise SkipTest("the `inject` hook is not implemented")
 
     # ---- tools -----------------------------------------------------------------------------------------------
 
@@ -105,10 +105,10 @@ class StoreKit(ABC):
         return self.make_store(KIT_SCHEMA)
 
     def put(self, store: MetadataStore, *writes: tuple[str, Any, Any]) -> None:
-        """In a thread of its own: any thread may call, one at a time."""
+        """Commit from a separate thread, because a store must accept calls from any thread."""
         with ThreadPoolExecutor(1) as thread:
             outcome = thread.submit(store.commit, list(writes)).result()
-        check(outcome is Outcome.DONE, f"a commit on a healthy store was answered {outcome!r} ({store.failure})")
+        check(outcome is Outcome.DONE, f"a commit on a healthy store returned {outcome!r} ({store.failure})")
 
     def rows(self, store: MetadataStore, table: str) -> dict[Any, Any]:
         return store.load().get(table, {})
@@ -236,9 +236,9 @@ class StoreContents(StoreKit):
             writes = [("small", n, Small(n)) for n in range(LARGE_COMMIT)]
             with suppress(StoreError):
                 store.commit([*writes, ("small", -1, "no record")])
-            check(self.rows(store, "small") == {}, "part of a large commit that was refused is there")
+            check(self.rows(store, "small") == {}, "a refused large commit was partly applied")
             self.put(store, *writes)
-            check(len(self.rows(store, "small")) == LARGE_COMMIT, "a large commit is not all there")
+            check(len(self.rows(store, "small")) == LARGE_COMMIT, "a large commit was only partly applied")
 
     # ---- nobody shares anything ------------------------------------------------------------------------------
 
@@ -264,7 +264,7 @@ class StoreContents(StoreKit):
             with suppress(ScanInterrupted):
                 rest = [(key, record.value) for _, key, record in scan]
                 got += [key for key, _ in rest]
-                check(got == list(range(1000)) and (500, 500) in rest, "a commit during a scan shows in it")
+                check(got == list(range(1000)) and (500, 500) in rest, "a scan saw a concurrent commit")
 
     def test_a_scan_holds_a_bounded_part(self) -> None:
         with self.new() as store:
@@ -303,7 +303,7 @@ class StoreContents(StoreKit):
         with self.new() as store:
             with suppress(StoreError):
                 store.commit([("others", 1, Small(1)), ("others", 2, (1,))])
-            check(self.rows(store, "others") == {}, "a commit that was refused has left something")
+            check(self.rows(store, "others") == {}, "a refused commit changed the store")
 
 
 __all__ = ["StoreConformance", "run_store_kit"]
@@ -313,7 +313,7 @@ BATCH = [("small", n, Small(n)) for n in range(4)]
 
 
 class StoreConformance(StoreContents):
-    """The whole kit."""
+    """The conformance suite for metadata stores. Implement `make_store`, `reopen`, `crash`, and optionally `usurp`, `inject`."""
 
     # ---- durable and whole -----------------------------------------------------------------------------------
 
@@ -323,14 +323,14 @@ class StoreConformance(StoreContents):
             self.put(store, ("small", n, Small(n)))
         with self.crash(store) as store:
             missing = {0, 1, 2, 3} - set(self.rows(store, "small"))
-            check(not missing, f"commits {missing} of 5 were answered DONE and are lost")
+            check(not missing, f"commits {missing} of 5 returned DONE but were lost")
 
     def test_each_commit_is_durable_when_it_is_answered(self) -> None:
         store = self.new()
         for n in range(4):
             self.put(store, ("small", n, Small(n)))
             store = self.crash(store)
-            check(n in self.rows(store, "small"), f"commit {n} was answered DONE and is lost")
+            check(n in self.rows(store, "small"), f"commit {n} returned DONE but was lost")
         store.close()
 
     def test_a_commit_is_whole_after_a_crash(self) -> None:
@@ -351,37 +351,37 @@ class StoreConformance(StoreContents):
         store = self.new()
         self.inject(store, Fault.REFUSED)
         if store.commit(BATCH) is Outcome.NOT_DONE:
-            check(self.rows(store, "small") == {}, "answered NOT_DONE, and part of it is there")
+            check(self.rows(store, "small") == {}, "the commit returned NOT_DONE but was partly applied")
             with self.reopen(store) as store:
-                check(self.rows(store, "small") == {}, "answered NOT_DONE, and part of it is there after opening again")
+                check(self.rows(store, "small") == {}, "the commit returned NOT_DONE but is partly visible after reopening")
 
     def test_after_a_commit_that_did_not_happen_the_same_writes_may_be_tried_again(self) -> None:
         with self.new() as store:
             self.inject(store, Fault.REFUSED)
             store.commit(BATCH)
             self.put(store, *BATCH)
-            check(store.failure is None, "a commit was DONE, and `failure` still tells of the one before")
+            check(store.failure is None, "`failure` was not cleared by a successful commit")
 
     def test_a_failure_is_not_answered_done(self) -> None:
         with self.new() as store:
             self.inject(store, Fault.REFUSED)
             outcome = store.commit(BATCH)
-            check(outcome is not Outcome.DONE, "a commit that failed was answered DONE")
-            check(isinstance(store.failure, StoreError), "a commit failed, and `failure` does not say why")
+            check(outcome is not Outcome.DONE, "a failed commit returned DONE")
+            check(isinstance(store.failure, StoreError), "a failed commit did not set `failure`")
 
     def test_not_done_is_never_said_of_what_has_happened(self) -> None:
         store = self.new()
         self.inject(store, Fault.UNKNOWN_DONE)
         outcome = store.commit(BATCH)
         with self.reopen(store) as store:
-            check(outcome is not Outcome.NOT_DONE or not self.rows(store, "small"), "answered NOT_DONE, and it has happened")
+            check(outcome is not Outcome.NOT_DONE or not self.rows(store, "small"), "returned NOT_DONE but was applied")
 
     def test_done_is_never_said_of_what_may_not_have_happened(self) -> None:
         store = self.new()
         self.inject(store, Fault.UNKNOWN_LOST)
         outcome = store.commit(BATCH)
         with self.reopen(store) as store:
-            check(outcome is not Outcome.DONE or bool(self.rows(store, "small")), "answered DONE, and it has not happened")
+            check(outcome is not Outcome.DONE or bool(self.rows(store, "small")), "returned DONE but was not applied")
 
     def test_a_commit_of_unknown_outcome_is_whole(self) -> None:
         for fault in (Fault.UNKNOWN_DONE, Fault.UNKNOWN_LOST):
@@ -410,7 +410,7 @@ class StoreConformance(StoreContents):
         check(store.term == 5, f"term {store.term} instead of 5")
         refused(lambda: store.fence(4), StoreFenced, "claiming a lower term")
         with self.reopen(store) as store:
-            check(store.term >= 5, "the term went back when the store was opened again")
+            check(store.term >= 5, "the term decreased after reopening")
             refused(lambda: store.fence(5), StoreFenced, "claiming a term that another handle has claimed")
             store.fence(6)
 

@@ -1,14 +1,14 @@
-"""The conformance kit for byte tiers: subclass `TierConformance`, or `FolderTierConformance`, and give it your tier.
+"""The conformance test suite for storage tiers.
 
-    class TestMyTier(TierConformance):      # or FolderTierConformance, with `open_in`, for a tier that outlives its process
+    class TestMyTier(TierConformance):      # or FolderTierConformance, with `open_in`, for a persistent tier
         def open_tier(self):
             return MyTier(self.folder / "data")
 
         def turn_a_bit(self, tier, sample, block):
-            ...    # change one bit of the kept bytes behind the tier's back
+            ...    # flip one stored bit, bypassing the tier
 
-pytest finds the tests; `run_kit` runs them without it. Each test stands for one law of `backends/tier.py`, and for each there
-is a tier in `bad_tiers` that breaks this law only: that is how the kit itself is tested.
+pytest collects the subclass, or `run_kit` runs it directly. Each test covers one guarantee of `backends/tier.py`, and `bad_tiers`
+has a tier that breaks only that guarantee, which validates the suite.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ def expect(error: type[TierError] | tuple[type[TierError], ...], call: Callable[
 
 
 class TierConformance:
-    """The laws that every tier obeys. Override `open_tier` and `turn_a_bit`; set `slots` if instances need slots."""
+    """The conformance suite for all tiers. Override `open_tier` and `turn_a_bit`; set `slots` if instances need slots."""
 
     slots = 0
     """Number of slots of the tier that `open_tier` makes (at least 24), or 0 if it names instances by copy id."""
@@ -57,14 +57,14 @@ class TierConformance:
 
     def open_tier(self) -> ByteTier:
         """A fresh, empty tier. Called once per test; blocks have at most 128 bytes."""
-        raise AssertionError(f"{type(self).__name__} does not say how to open its tier")
+        raise AssertionError(f"{type(self).__name__} must implement `open_tier`")
 
     def turn_a_bit(self, tier: ByteTier, sample: Sample, block: int) -> None:
-        """Change one bit of the kept bytes of a block, not through the tier's own code."""
-        raise AssertionError(f"{type(self).__name__} does not say how to turn a bit")
+        """Flip one stored bit of a block, bypassing the tier's own code."""
+        raise AssertionError(f"{type(self).__name__} must implement `turn_a_bit`")
 
     def open_small_tier(self) -> ByteTier | None:
-        """A tier with room for one sample but not for two, or None where room is the node's business (slabs)."""
+        """Return a tier with capacity for one sample but not two, or None if the node manages capacity (slabs)."""
         return None
 
     # -- set-up --
@@ -323,7 +323,7 @@ class TierConformance:
     def test_a_full_tier_says_so_and_has_room_again_after_release(self) -> None:
         tier = self.open_small_tier()
         if tier is None:
-            raise SkipTest("`open_small_tier` gives no tier: is room the node's business here?")
+            raise SkipTest("`open_small_tier` returned no tier, so capacity limits are not tested")
         self.keep(tier)
         one, two, three = self.sample(1), self.sample(2), self.sample(3)
         self.put(tier, one)
@@ -356,7 +356,7 @@ def kit_tests(kit: type[TierConformance]) -> list[str]:
 
 
 def run_kit(kit: type[TierConformance]) -> dict[str, Exception]:
-    """Run a kit without pytest: the tests that failed, with what they raised. Skipped ones are not in it."""
+    """Run a tier suite without pytest. Returns the failed tests with their exceptions. Skipped tests are omitted."""
     failed: dict[str, Exception] = {}
     for name in kit_tests(kit):
         case = kit()
@@ -373,13 +373,13 @@ def run_kit(kit: type[TierConformance]) -> dict[str, Exception]:
 
 
 class FolderTierConformance(TierConformance):
-    """The laws of tiers that outlive their process. Override `open_in`; set `exclusive` if the tier needs its directory alone."""
+    """The conformance suite for persistent tiers. Override `open_in`; set `exclusive` if the tier cannot share its folder."""
 
     exclusive = False
 
     def open_in(self, directory: Path) -> FolderTier:
-        """The tier over `directory`, which may not be there yet."""
-        raise AssertionError(f"{type(self).__name__} does not say how to open its tier in a directory")
+        """Open the tier in `directory`, which may not exist yet."""
+        raise AssertionError(f"{type(self).__name__} must implement `open_in`")
 
     def open_tier(self) -> FolderTier:
         return self.open_in(self.folder / "tier")
@@ -397,7 +397,7 @@ class FolderTierConformance(TierConformance):
                 raw[at] ^= 4
                 path.write_bytes(raw)
                 return
-        raise AssertionError(f"no file has block {block} as it is: {type(self).__name__} does not say how to turn a bit")
+        raise AssertionError(f"no file contains block {block} verbatim: {type(self).__name__} must implement `turn_a_bit`")
 
     def test_sealed_copies_survive_reopening(self) -> None:
         tier, samples = self.fresh(), [self.sample(1), self.sample(2)]
@@ -485,11 +485,11 @@ class FolderTierConformance(TierConformance):
 
 
 class FileTierConformance(FolderTierConformance):
-    """The same for tiers made from `backends.filetier.FileTier`: one file per copy, under a known name, through `Files`."""
+    """The conformance suite for subclasses of `backends.filetier.FileTier`, which store one file per copy through `Files`."""
 
     def open_in(self, directory: Path, files: RecordingFiles | None = None) -> FolderTier:
-        """The tier over `directory`; its changes go through `files`, if given, so that a crash can be worked out."""
-        raise AssertionError(f"{type(self).__name__} does not say how to open its tier in a directory")
+        """Open the tier in `directory`. If `files` is given, route all changes through it so that crashes can be simulated."""
+        raise AssertionError(f"{type(self).__name__} must implement `open_in`")
 
     def test_a_power_loss_at_any_point_leaves_whole_copies_or_none(self) -> None:
         files = RecordingFiles(self.folder / "tier")
@@ -507,7 +507,7 @@ class FileTierConformance(FolderTierConformance):
                 report = after.scan()
                 assert report.damaged == (), f"{image.story}: {report.damaged}"
                 told = {str(found.copy) for found in report.found}
-                assert told >= set(image.marks), f"{image.story}: a copy that was reported as sealed has gone"
+                assert told >= set(image.marks), f"{image.story}: a copy that was reported as sealed is lost"
                 for found in report.found:
                     self.assert_readable(after, samples[found.copy])
             finally:

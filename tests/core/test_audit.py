@@ -144,7 +144,7 @@ def test_an_object_that_no_record_has_is_not_rest(tmp_path: Path) -> None:
     cluster.remove_client(CLIENT)
     cluster.advance(30_000)
     put_object(tmp_path, CopyId(0, 999, 0))
-    assert restless(cluster.state, {"shared": tmp_path}) == ["object c0.999.0 in shared is in no record"]
+    assert restless(cluster.state, {"shared": tmp_path}) == ["object c0.999.0 in shared is orphaned"]
 
 
 def test_locate_and_records_agree() -> None:

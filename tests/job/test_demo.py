@@ -12,6 +12,7 @@ import pytest
 from click.testing import CliRunner
 
 from pinfold.cli import job as cli_job
+from pinfold.cli.job import _lines
 from pinfold.cli.root import root
 from pinfold.cli.shared import Given
 from pinfold.core.answers import Located, PrefixPinned, Route
@@ -23,7 +24,7 @@ from pinfold.job.calls import Outcome
 from pinfold.job.client import ClientJob, ReplayingClient
 from pinfold.job.demo import JobOptions, JobRun, Room
 from pinfold.job.faults import NAMES, Plan, Progress
-from pinfold.job.report import Report
+from pinfold.job.report import Fault, Report, Tally
 from pinfold.job.trace import TraceError, write_trace
 from pinfold.job.workload import Family, generate, payload
 from pinfold.processes.cluster import LocalCluster
@@ -138,7 +139,7 @@ def test_what_must_not_be_is_exit_code_1_and_a_line_to_reproduce_it(monkeypatch:
 
 def test_a_run_that_breaks_off_is_a_violation_and_its_folder_stays(monkeypatch: pytest.MonkeyPatch) -> None:
     def work(self: JobRun, cluster: LocalCluster) -> None:
-        raise WorldError("n1 ended by itself")
+        raise WorldError("n1 exited unexpectedly")
 
     monkeypatch.setattr(JobRun, "_work", work)
     monkeypatch.setattr(LocalCluster, "start", lambda self: None)
@@ -147,7 +148,7 @@ def test_a_run_that_breaks_off_is_a_violation_and_its_folder_stays(monkeypatch: 
     said: list[str] = []
     run = JobRun(JobOptions("demo", requests=20), said.append)
     report = run.run()
-    assert (report.ok, report.violations, report.problems) == (False, 1, ["n1 ended by itself"])
+    assert (report.ok, report.violations, report.problems) == (False, 1, ["n1 exited unexpectedly"])
     assert run.data.is_dir()
     assert said[-1] == f"the cluster's folder is {run.data}"
     run.data.rmdir()
@@ -254,3 +255,19 @@ def test_a_capacity_is_spread_over_nodes_and_tiers_and_the_store_is_half_of_it()
 def test_a_run_is_refused_before_anything_starts_when_its_trace_is_none() -> None:
     with pytest.raises(TraceError, match="cannot be read"):
         JobRun(JobOptions("demo", trace=os.devnull + "/x"), lambda sentence: None)
+
+
+def test_the_summary_is_short_and_readable():
+    tally = Tally(requests=100, blocks=2_000, hit_blocks=500, operations=3_000, bytes_verified=2**20, wrong_bytes=7)
+    report = Report("demo", seconds=2.0, tally=tally, moves_committed=4, leaked_holds=1, faults=[Fault("node", 10, 0.5)])
+    assert _lines(report) == [
+        "workload         100 requests, 2,000 blocks in 2.0 s (1,500 operations/s)",
+        "cache            25.0% hit rate, 0 evictions, 0 demotions",
+        "migrations       4 completed, 0 aborted",
+        "clients          0 retries, 0 stale routes, 0 degraded requests",
+        "faults           1 injected",
+        "  node           recovered in 0.50 s",
+        "data             1MiB verified, 7 wrong bytes",
+        "audit            0 violations, 1 leaked holds, 0 orphaned copies",
+        "FAILED",
+    ]

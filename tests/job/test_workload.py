@@ -188,5 +188,5 @@ def test_one_flipped_bit_is_found(place: int, bit: int) -> None:
 
 def test_a_negative_place_or_size_is_refused() -> None:
     for block, size in ((-1, 4), (0, -1)):
-        with pytest.raises(ValueError, match="a place and a size"):
+        with pytest.raises(ValueError, match="invalid block index"):
             payload(G, block, size)
