@@ -1,10 +1,10 @@
-"""How pinfold is broken on purpose.
+"""Verification tools: model checking, deterministic simulation and fault injection.
 
-    explorer    every order of events in small worlds of the real machines
-    simulator   whole clusters on virtual time from a seed, with everything that may go wrong
-    history     what clients asked and were told, and whether it could have happened
-    faults      seeded faults of the machines, which the others must find
-    look        one state of a small world as plain JSON: for pages, learners and exports
-    lessons     what the course (`docs/learn/`) breaks, and which world sees it; `shelf` is its own small machine
-    coverage    which rows, checks, reasons and events a run has gone through
+    explorer    model checker for bounded configurations of the production state machines
+    simulator   seeded simulation of whole clusters on virtual time, with fault injection
+    history     recording and linearizability checking of client histories
+    faults      mutants (deliberate bugs) that the checks must detect
+    look        a model checker state as JSON, for the playground and exports
+    lessons     the bugs that the course (`docs/learn/`) introduces; `shelf` is its toy state machine
+    coverage    the transitions, checks, refusals and events that a run exercised
 """

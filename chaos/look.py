@@ -104,19 +104,19 @@ def _step(world: World, state: State, label: Label, fault: bool) -> dict[str, An
 
 
 _MESSAGES: Final = {
-    "deliver": "{who} hears: {what}",
-    "deliver to the deposed": "the replaced directory hears: {what}",
-    "duplicate": "{who} hears: {what}, and will hear it again",
+    "deliver": "{who} receives: {what}",
+    "deliver to the deposed": "the replaced directory receives: {what}",
+    "duplicate": "{who} receives: {what} (a duplicate will follow)",
     "drop": "lost on its way to {who}: {what}",
-    "nobody is there": "{who} is down and does not hear: {what}",
-    "crash in a commit that did not happen": "the directory hears: {what}, and dies before it is stored",
+    "nobody is there": "{who} is down and does not receive: {what}",
+    "crash in a commit that did not happen": "the directory receives: {what}, and crashes before the commit",
 }
 _WORK: Final = {
-    "": "{node} has done its work: {kind}", "fails": "work fails at {node}: {kind}", "rots": "wrong bytes at {node}: {kind}",
+    "": "{node} completes I/O: {kind}", "fails": "I/O fails at {node}: {kind}", "rots": "corrupt data at {node}: {kind}",
 }  # fmt: skip
 _DUE: Final = {
-    "session over": "session {} is over", "lease over": "the lease of {} is over", "grace over": "the grace of {} is over",
-    "deadline": "the deadline of {} has come", "absent too long": "{} has been away for too long",
+    "session over": "session {} expires", "lease over": "the lease of {} expires", "grace over": "the grace period of {} ends",
+    "deadline": "the deadline of {} passes", "absent too long": "{} has been unreachable for too long",
 }  # fmt: skip
 _LOST: Final = "and the answer is lost:"
 
@@ -137,18 +137,18 @@ def headline(cast: Cast, words: Words) -> str:
         case ("due", *what):
             return f"time passes: {' '.join(map(str, what))}"
         case (client, "die") | ("client dies", client):
-            return f"{client} dies"
+            return f"{client} crashes"
         case ("again", client, what):
-            return f"{client} has heard nothing and asks again ({what})"
+            return f"{client} times out and retries ({what})"
         case (client, *what) if client in cast.clients:
-            return f"{client} wants: {' '.join(str(word) for word in what if not str(word).startswith('#'))}"
+            return f"{client} requests: {' '.join(str(word) for word in what if not str(word).startswith('#'))}"
     return " ".join(str(word) for word in words if word != "")
 
 
 def step_in_words(cast: Cast, label: Label) -> str:
     """A step, and what clients are told by it."""
     words, (_, heard) = label
-    told = [f"{short(one.target)} is told: {_kind(one.body)}" for one in (cast.messages.items[number] for _, number in heard)]
+    told = [f"{short(one.target)} is sent: {_kind(one.body)}" for one in (cast.messages.items[number] for _, number in heard)]
     return "; ".join([headline(cast, words), *told])
 
 

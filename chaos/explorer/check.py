@@ -121,7 +121,7 @@ def line(checked: Checked) -> str:
     verdict = "fine" if checked.outcome == "FINE" else checked.outcome
     return (
         f"{checked.world}: {verdict}, {seen} for {budgets}: {checked.states:,} states, {checked.transitions:,} steps, depth "
-        f"{checked.depth}, {checked.quiescent:,} at rest, {checked.seconds:.1f} s, {checked.states_per_second:,} states/s"
+        f"{checked.depth}, {checked.quiescent:,} quiescent, {checked.seconds:.1f} s, {checked.states_per_second:,} states/s"
     )
 
 
@@ -172,7 +172,9 @@ def lives(checked: Checked) -> bool:
 
 
 def mutant_line(checked: Checked) -> str:
-    said = "LIVES" if lives(checked) else f"dies of {checked.outcome} {checked.invariant}".rstrip() + f" in {checked.steps} steps"
+    said = (
+        "LIVES" if lives(checked) else f"killed by {checked.outcome} {checked.invariant}".rstrip() + f" in {checked.steps} steps"
+    )
     return f"{checked.world} with {checked.mutant}: {said}, {checked.states:,} states, {checked.seconds:.1f} s"
 
 
@@ -206,14 +208,16 @@ def summary(results: Sequence[Checked]) -> list[str]:
     lines = [f"{len(results)} worlds, {said['states']:,} states, {said['transitions']:,} steps"]
     if len(results) > 1:
         rows, checks = said["rows_never_taken"], said["checks_never_refused"]
-        lines.append(f"rows never taken ({len(rows)}): {', '.join(rows) or 'none'}")
+        lines.append(f"transitions never taken ({len(rows)}): {', '.join(rows) or 'none'}")
         lines.append(f"checks that never refused ({len(checks)}): {', '.join(checks) or 'none'}")
         topics = said["topics_never_seen"]
-        lines.append(f"topics that no world went through ({len(topics)}): {', '.join(topics) or 'none'}")
+        lines.append(f"topics not covered ({len(topics)}): {', '.join(topics) or 'none'}")
     mutant = results[0].mutant
     if mutant and all(map(lives, results)):
         finders = [name for name in world_names() if mutant in load_world(name).kills]
-        lines.append(f"{mutant} was planted, and does no harm here. It does in {', '.join(finders) or '`pinfold simulate`'}")
+        lines.append(
+            f"{mutant} causes no violation in this world. It is detected by {', '.join(finders) or '`pinfold simulate`'}"
+        )
     return lines
 
 

@@ -48,7 +48,7 @@ def _hears_answer(cast: Cast, script: Script, site: ActorSite, number: int, mess
     before = dict(site.heard).get(sequence)
     if before is not None:
         if before != number:
-            raise InvariantViolation("ONCE-1", f"number {sequence} was answered twice, and not alike")
+            raise InvariantViolation("ONCE-1", f"command {sequence} got two different responses")
         return site
     asked = next((one for one in site.asked if one.sequence == sequence), None)
     if asked is None:
@@ -116,7 +116,7 @@ def _hears_node(cast: Cast, site: ActorSite, message: Any) -> tuple[ActorSite, S
     if isinstance(message, r.Blocks):
         known = next(one for one in site.known if one.copy == message.copy)
         if manifest_of(cast.specs[group], message.checksums) != known.manifest:
-            raise InvariantViolation("BYTES-1", f"a read of {message.copy} gave other bytes than were sealed")
+            raise InvariantViolation("BYTES-1", f"a read of {message.copy} differs from the sealed data")
     return done, ()
 
 
@@ -139,13 +139,13 @@ def believes_record(site: ActorSite, state: DirectoryState) -> None:
     applied, _ = state.progress[site.session]
     told = max([sequence for sequence, _ in site.heard], default=0)
     if applied < told:
-        raise InvariantViolation("DUR-1", f"number {told} was answered, and the record ends at {applied}")
+        raise InvariantViolation("DUR-1", f"command {told} was acknowledged, but only {applied} is recorded")
     ending = [asked.message.body for asked in site.asked]
     if any(isinstance(body, c.ReleaseRequest) for body in ending):
         return
     for held in site.holds:
         if held.hold not in state.holds and not any(getattr(body, "hold", None) == held.hold for body in ending):
-            raise InvariantViolation("HOLD-1", f"{held.hold} was given and not released, and is in no record")
+            raise InvariantViolation("HOLD-1", f"{held.hold} was granted and not released, but has no record")
 
 
 def believes_bytes(cast: Cast, site: ActorSite, node: NodeSite) -> None:

@@ -332,7 +332,7 @@ def _loaded(work: LoadBlocks, way: str, cells: Cells, files: Files, store: Cells
         cells = put(cells, wanted, ROTTEN)
     values = found(cells, wanted)
     if values is None or (SOILED in values and not injured):
-        raise InvariantViolation("USE-1", f"the bytes of {work.instance.copy} went under a running load")
+        raise InvariantViolation("USE-1", f"{work.instance.copy} was freed during a read")
     return Done(events.BlocksLoaded(work.job, work.instance.copy, values), cells, files, store)
 
 
@@ -344,7 +344,7 @@ def _cloned(
     values = found(store if work.source.place else cells, cells_of(work.source, blocks))
     if values is None:
         if not work.source.place and not injured:
-            raise InvariantViolation("USE-1", f"the bytes of {work.source.copy} went under a running clone")
+            raise InvariantViolation("USE-1", f"{work.source.copy} was freed during a clone")
         return Done(events.WorkFailed(work.job, copy, Reason.LOST), cells, files, store)
     cells, store = _copied(work, values, cells, store)
     if memory.manifest_of(work.spec, values) != work.manifest:

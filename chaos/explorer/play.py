@@ -166,7 +166,7 @@ class Play:
                     world.check(after)
                     work.append(after)
         why = world.why_not_quiescent(self.state)
-        raise InvariantViolation("LIVE-1", f"rest can't be reached in {len(seen):,} states from here: {why}")
+        raise InvariantViolation("LIVE-1", f"quiescence is unreachable in {len(seen):,} states from here: {why}")
 
     # ---- what came of it -------------------------------------------------------------------------------------
 

@@ -25,7 +25,7 @@ def digest_of(key: object) -> bytes:
 
 
 class PoolFull(WorldError):
-    """Raised when a world has more different values of one kind than a packed state can tell apart."""
+    """A world has more distinct values of one kind than a packed state can encode."""
 
 
 class Pool(Generic[T]):
@@ -48,7 +48,7 @@ class Pool(Generic[T]):
         number = self._numbers.setdefault(digest, len(self.items))
         if number == len(self.items):
             if number >> self.bits:
-                raise PoolFull(f"a world has more than {number:,} {type(item).__name__}s: its states can't tell them apart")
+                raise PoolFull(f"a world has more than {number:,} {type(item).__name__}s, which a packed state cannot encode")
             self.items.append(item)
         return number
 

@@ -83,7 +83,7 @@ def _repeated(after: Directory, event: Any, ready: Ready) -> None:
     table = same(after.state, twice.state, DURABLE)
     _must(not table, "ONCE-1", f"a second {type(event).__name__} changed {table}")
     if type(event) is Command:
-        _must(again.reply == ready.reply or not again.reply, "ONCE-1", "a repeated command has another answer")
+        _must(again.reply == ready.reply or not again.reply, "ONCE-1", "a duplicate command got a different response")
 
 
 def _refused(before: Directory, after: Directory, ready: Ready) -> None:
@@ -98,7 +98,7 @@ def _refused(before: Directory, after: Directory, ready: Ready) -> None:
         others = {number: lease for number, lease in before.state.session_leases.items() if number != reply.message.session}
         renewed = after.state.session_leases in (others, before.state.session_leases)
         renewed = renewed and after.state.node_leases == before.state.node_leases
-        _must(renewed, "REFUSE-1", "a refused command changed other leases than its sender's")
+        _must(renewed, "REFUSE-1", "a refused command changed another session's lease")
 
 
 def _granted(before: Directory, event: Command, ready: Ready) -> None:
@@ -112,9 +112,9 @@ def _granted(before: Directory, event: Command, ready: Ready) -> None:
     copies = state.copies.get(answer.group, ())
     pinned = any(copy.id in state.pinned for copy in copies if is_readable(copy))
     if isinstance(answer, EvictAccepted) and not answer.waiting:
-        _must(not pinned and answer.group not in state.referred, "HOLD-1", "an evict was accepted at once under holds")
+        _must(not pinned and answer.group not in state.referred, "HOLD-1", "a held group was evicted immediately")
     elif isinstance(body, Move) and not body.allow_pinned:
-        _must(not pinned, "HOLD-1", "a move was accepted under pins without leave")
+        _must(not pinned, "HOLD-1", "a pinned group was moved without allow_pinned")
 
 
 def _goes_on(before: DirectoryState, after: DirectoryState) -> None:
@@ -126,7 +126,7 @@ def _goes_on(before: DirectoryState, after: DirectoryState) -> None:
             continue
         if target.node in after.nodes and after.nodes[target.node].alive:
             lost = later is None or later.reason is Reason.LOST
-            _must(not lost, "MOVE-1", f"a group was declared lost while {target.id} is being made")
+            _must(not lost, "MOVE-1", f"a group was declared lost while {target.id} is being copied")
 
 
 def _spares(before: DirectoryState, after: DirectoryState) -> None:
@@ -135,7 +135,7 @@ def _spares(before: DirectoryState, after: DirectoryState) -> None:
         was = before.groups[group_id]
         if group.state is State.EVICTING and was.state is not State.EVICTING and not was.leaving:
             pinned = any(copy.id in after.pinned for copy in after.copies[group_id])
-            _must(not pinned, "HOLD-1", "a group was evicted under pins, and nobody had asked for it")
+            _must(not pinned, "HOLD-1", "a pinned group was evicted without a request")
 
 
 def holds_are_kept(before: DirectoryState, after: DirectoryState) -> None:
@@ -144,14 +144,14 @@ def holds_are_kept(before: DirectoryState, after: DirectoryState) -> None:
         was = before.holds.get(hold_id)
         if was is None and hold.copy != NO_COPY and not hold.lost:
             copy = _copy(after, hold.group, hold.copy)
-            _must(copy is not None and not copy.absent, "COPY-2", f"{hold_id} was given on a copy whose node is away")
+            _must(copy is not None and not copy.absent, "COPY-2", f"{hold_id} was granted on a copy whose node is unreachable")
         if was is None or was.lost or not hold.lost:
             continue
         kept = _copy(after, hold.group, hold.copy)
-        _must(kept is None or kept.role not in KEEPS_BYTES, "HOLD-1", f"{hold_id} was broken, and its copy is kept")
+        _must(kept is None or kept.role not in KEEPS_BYTES, "HOLD-1", f"{hold_id} was lost although its copy is kept")
         held = _copy(before, hold.group, hold.copy)
         given_up = held is not None and held.role in KEEPS_BYTES and kept is not None and kept.role is Role.FREEING
-        _must(not given_up, "USE-1", f"{hold_id} was broken by freeing its copy")
+        _must(not given_up, "USE-1", f"{hold_id} was lost because its copy was freed")
 
 
 def _copy(state: DirectoryState, group: GroupId, copy_id: CopyId) -> Copy | None:
@@ -161,11 +161,11 @@ def _copy(state: DirectoryState, group: GroupId, copy_id: CopyId) -> Copy | None
 def record_is_ordered(state: DirectoryState) -> None:
     """Rules 3 and 9: a writer has a session; a copy that is being made or freed is at a node whose lease holds."""
     for group in state.groups.values():
-        _must(group.state is not State.WRITING or group.writer in state.sessions, "HOLD-2", "a write goes on without its session")
+        _must(group.state is not State.WRITING or group.writer in state.sessions, "HOLD-2", "a write outlived its session")
     for copies in state.copies.values():
         for copy in copies:
             if not copy.store and copy.role in (Role.INCOMING, Role.FREEING):
-                _must(state.nodes[copy.node].alive, "MOVE-1", f"{copy.id} is {copy.role.name} at a node whose lease is over")
+                _must(state.nodes[copy.node].alive, "MOVE-1", f"{copy.id} is {copy.role.name} at a node whose lease has expired")
 
 
 def _stale_report(before: Directory, after: Directory, event: Report | Inventory) -> None:
@@ -181,21 +181,21 @@ def durable_before_said(machine: Directory, tables: dict[str, dict[Any, Any]], r
     """DUR-1: when outputs leave, a restart from what is durable would find the facts that they rest on."""
     again = Directory.load(tables)
     table = same(machine.state, again, (*DURABLE, *INDEXES))
-    _must(not table, "DUR-1", f"{table} is not what a restart would find")
+    _must(not table, "DUR-1", f"{table} differs from the durable state")
     durable = again.meta
     for ready in readies:
         for one in said(ready):
             term = getattr(one.message, "term", durable.term)
-            _must(term <= durable.term, "DUR-1", f"{type(one.message).__name__} tells of term {term}, which is not durable")
+            _must(term <= durable.term, "DUR-1", f"{type(one.message).__name__} exposes term {term}, which is not durable")
             answer = getattr(one.message, "answer", None)
             revision = getattr(answer, "revision", 0)
-            _must(revision <= durable.revision, "DUR-1", f"an answer tells of revision {revision}, which is not durable")
+            _must(revision <= durable.revision, "DUR-1", f"a response exposes revision {revision}, which is not durable")
 
 
 def after_restart(durable: DirectoryState, machine: Directory) -> None:
     invariants.check_all(machine.state, machine.config)
     invariants.check_progress(durable, machine.state)
-    _must(machine.state.meta.term > durable.meta.term, "EPOCH-1", "a restart began no new term")
+    _must(machine.state.meta.term > durable.meta.term, "EPOCH-1", "a restart did not start a new term")
 
 
 # ---- one step of a node --------------------------------------------------------------------------------------
@@ -217,7 +217,7 @@ def _order(before: Node, after: Node, event: Order, ready: Ready) -> None:
     spoke = bool(ready.send or ready.transfer or ready.reply)
     if not fresh or before.state.fenced:
         unseen = not spoke and node_key(before.state) == node_key(after.state)
-        _must(unseen, "FENCE-1", "an order had an effect that was not its turn")
+        _must(unseen, "FENCE-1", "a stale order took effect")
     twice = after.copy()
     again = twice.step(event, NOW)
     quiet = not (again.send or again.transfer or again.reply)
@@ -239,7 +239,7 @@ def _room(before: Node, event: Order, ready: Ready) -> None:
     # What came back with an older registration may be in no record any more, so that nobody counts it until it is freed.
     older = any(copy_id.revision < link.incarnation for copy_id in before.state.copies)
     current = event.term == link.term and not older
-    _must(not fresh or bool(deferred) or not current, "CAP-1", "a node had no room for what the directory had counted")
+    _must(not fresh or bool(deferred) or not current, "CAP-1", "a node lacked capacity that the directory had reserved")
 
 
 def _verified(before: Node, after: Node, event: Any) -> None:
@@ -249,7 +249,7 @@ def _verified(before: Node, after: Node, event: Any) -> None:
     for copy_id, copy in after.state.copies.items():
         was = before.state.copies.get(copy_id)
         new = copy.condition is Condition.VERIFIED and (was is None or was.condition is not Condition.VERIFIED)
-        _must(not new, "COPY-1", f"{copy_id} became readable, and nobody has looked at its bytes")
+        _must(not new, "COPY-1", f"{copy_id} became readable without verification")
 
 
 def bytes_are_there(machine: Node | None, cells: Cells, injured: bool) -> None:
@@ -260,10 +260,10 @@ def bytes_are_there(machine: Node | None, cells: Cells, injured: bool) -> None:
         for place in copy.places:
             if place.stage in (Stage.VERIFIED, Stage.SPARE):
                 values = found(cells, cells_of(place.instance, len(copy.spec.sizes)))
-                _must(values is not None, "USE-1", f"{copy.id} is verified, and its bytes are not there")
+                _must(values is not None, "USE-1", f"{copy.id} is verified, but its data is missing")
                 assert values is not None
                 same_bytes = manifest_of(copy.spec, values) == copy.manifest
-                _must(same_bytes, "BYTES-1", f"{copy.id} has other bytes than were verified")
+                _must(same_bytes, "BYTES-1", f"{copy.id} differs from the verified data")
 
 
 # ---- directory against node ----------------------------------------------------------------------------------
@@ -307,4 +307,4 @@ def nothing_lost_without_a_fault(state: DirectoryState, file: WorldFile, left: t
     if any(had != now for (fault, had), now in zip(file.faults, left, strict=True) if fault in HARMFUL):
         return
     for group in state.groups.values():
-        _must(group.reason is not Reason.LOST, "INV-1", "a group was declared lost, and nothing has been lost")
+        _must(group.reason is not Reason.LOST, "INV-1", "a group was declared lost although no data was lost")

@@ -21,12 +21,12 @@ def why_not(cast: Cast, directory: DirectorySite, nodes: Sequence[NodeSite], sto
     if directory.machine is None:
         return "the directory is down"
     if directory.held:
-        return "a commit is under way"
+        return "a commit is in flight"
     state = directory.machine.state
     if state.halted:
         return state.halted
     if cast.file.restored and not all(spec.group in state.groups for spec in cast.specs):
-        return "a group is in no record, and its bytes were there"
+        return "a group has no record although its data survived"
     found = _record(state)
     for site in nodes:
         found = found or _node(cast, state, site)
@@ -35,7 +35,7 @@ def why_not(cast: Cast, directory: DirectorySite, nodes: Sequence[NodeSite], sto
 
 def _record(state: DirectoryState) -> str:
     if state.pressure or state.short_of_room:
-        return "room is wanted"
+        return "a capacity request is pending"
     return next((finding.what for finding in unrest(state)), "")
 
 
@@ -45,14 +45,14 @@ def _node(cast: Cast, state: DirectoryState, site: NodeSite) -> str:
     listed = state.copies_at.get(cast.node_configs[site.at].name, {})
     if site.machine is None:
         if record is not None and record.alive:
-            return f"{name} is down and nobody has noticed"
+            return f"the failure of {name} is undetected"
         return f"{name} is down and has copies" if listed else ""
     node = site.machine.state
     link = node.links[0]
     if record is None or not record.alive or record.incarnation != link.incarnation or not link.registered:
         return f"{name} is not registered"
     if not state.links[record.name].ready:
-        return f"{name} has told no inventory"
+        return f"{name} has sent no inventory"
     if link.term != state.meta.term:
         return f"{name} does not know the term"
     if site.works or node.jobs or node.unreleased or node.guards:

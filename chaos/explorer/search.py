@@ -143,7 +143,7 @@ def _explore(world: Explorable, states_max: int, seconds_max: float, progress: C
     except (ArithmeticError, AttributeError, LookupError, TypeError, ValueError, AssertionError) as error:
         if not world.trying[0]:
             raise
-        _wrong(world, graph, found, Outcome.SAFETY, f"a machine broke: {type(error).__name__}: {error}", "")
+        _wrong(world, graph, found, Outcome.SAFETY, f"a state machine raised {type(error).__name__}: {error}", "")
     found.states = len(graph.numbers)
     if found.outcome is Outcome.FINE and found.complete:
         _rest(world, graph, found)
@@ -190,7 +190,7 @@ def _search(
             if not way_on:
                 why = world.why_not_quiescent(state)
                 if why:
-                    found.outcome, found.what, found.invariant = Outcome.DEADLOCK, f"nothing can happen any more: {why}", "LIVE-1"
+                    found.outcome, found.what, found.invariant = Outcome.DEADLOCK, f"no step is enabled: {why}", "LIVE-1"
                     _trace(world, graph, found, at)
                     return
             at += 1
@@ -237,7 +237,7 @@ def _growing(world: Explorable, graph: _Graph, found: Found) -> None:
         tail = bare[-length * TIMES :]
         if all(tail) and tail == tail[:length] * TIMES:
             found.loop = [label for label, _ in steps[-length:]]
-            found.what = "a livelock that grows, where only numbers change: " + "; ".join(tail[:length])
+            found.what = "a livelock in which only counters grow: " + "; ".join(tail[:length])
             return
 
 
@@ -257,7 +257,7 @@ def _rest(world: Explorable, graph: _Graph, found: Found) -> None:
     if trapped < 0:
         return
     found.outcome, found.invariant = Outcome.LIVENESS, "LIVE-1"
-    found.what = f"rest can't be reached any more: {why_not(graph.state(trapped))}"
+    found.what = f"quiescence is unreachable: {why_not(graph.state(trapped))}"
     _trace(world, graph, found, trapped)
     _lasso(world, graph, found, trapped)
 

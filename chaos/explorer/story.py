@@ -27,7 +27,7 @@ def transcript(cast: Cast, found: Found) -> list[str]:
         lines.append(f"{number:3}  {what_happened(cast, label[0])}")
         lines += [f"       {line}" for line in let_out(cast, label)]
     if found.loop:
-        lines.append("and round, for ever:")
+        lines.append("then this cycle repeats forever:")
         lines += [f"  ..   {what_happened(cast, label[0])}" for label in found.loop]
     lines.append(f"{found.outcome.name}: {found.what}")
     return lines

@@ -185,7 +185,7 @@ class Packed:
 
     def why_not_quiescent(self, state: int) -> str:
         if state >> self.possible.top:
-            return "messages are under way"
+            return "messages are in flight"
         key = state & self._running
         known = self._ended.get(key)
         if known is None:
@@ -208,7 +208,7 @@ class Packed:
         for number in head[self.possible.clients : self.possible.budget]:
             site = self.parties.actors.items[number]
             if site.alive:
-                return f"client {self.cast.clients[site.at]} has not ended"
+                return f"client {self.cast.clients[site.at]} has not finished"
         return ""
 
 
@@ -264,7 +264,7 @@ class _Play:
         while True:
             self.steps += 1
             if self.steps > STEPS_MAX:
-                raise WorldFileError(f"world {self.cast.file.name}: the setup comes to no end")
+                raise WorldFileError(f"world {self.cast.file.name}: the setup does not terminate")
             if self.queue:
                 self._deliver(self.queue.pop(0))
                 continue

@@ -53,7 +53,7 @@ others, room is given up only for somebody who waits, and what has failed is tri
 
 
 class WorldFileError(WorldError):
-    """Raised when a world file says something that no world has."""
+    """A world file is invalid."""
 
     exit_code = 2
 
@@ -125,12 +125,12 @@ def parse_world(name: str, text: str) -> WorldFile:
     unknown = sorted(set(data) - _WORDS)
     strange = sorted(set(faults) - set(FAULTS))
     if unknown or strange:
-        raise WorldFileError(f"world {name}: nobody knows {', '.join(unknown + strange)}")
+        raise WorldFileError(f"world {name}: unknown keys: {', '.join(unknown + strange)}")
     if not data.get("about") or not data.get("nodes") or not data.get("groups"):
         raise WorldFileError(f"world {name}: it needs `about`, nodes and groups")
     tier = data.get("tier", "fast")
     if tier not in ("fast", "deep"):
-        raise WorldFileError(f"world {name}: its tier is fast or deep, not {tier!r}")
+        raise WorldFileError(f"world {name}: tier must be fast or deep, not {tier!r}")
     groups: list[GroupShape] = []
     for group in _table(name, data, "groups"):
         groups.append(_group(name, group, _table(name, data["groups"], group), [one.name for one in groups]))
@@ -159,28 +159,28 @@ def parse_world(name: str, text: str) -> WorldFile:
 def _table(world: str, data: dict[str, Any], key: str) -> dict[str, Any]:
     value = data.get(key, {})
     if not isinstance(value, dict):
-        raise WorldFileError(f"world {world}: {key} is a table, not {value!r}")
+        raise WorldFileError(f"world {world}: {key} must be a table, not {value!r}")
     return value
 
 
 def _number(world: str, data: dict[str, Any], key: str, least: int, default: int = 0) -> int:
     value = data.get(key, default)
     if type(value) is not int or value < least:
-        raise WorldFileError(f"world {world}: {key} is a whole number, {least} or more, not {value!r}")
+        raise WorldFileError(f"world {world}: {key} must be a whole number, {least} or more, not {value!r}")
     return value
 
 
 def _switch(world: str, data: dict[str, Any], key: str, default: bool) -> bool:
     value = data.get(key, default)
     if not isinstance(value, bool):
-        raise WorldFileError(f"world {world}: {key} is true or false, not {value!r}")
+        raise WorldFileError(f"world {world}: {key} must be true or false, not {value!r}")
     return value
 
 
 def _lines(world: str, data: dict[str, Any], key: str) -> tuple[str, ...]:
     value = data.get(key, [])
     if not isinstance(value, list) or not all(isinstance(one, str) for one in value):
-        raise WorldFileError(f"world {world}: {key} is a list of texts, not {value!r}")
+        raise WorldFileError(f"world {world}: {key} must be a list of strings, not {value!r}")
     return tuple(value)
 
 
@@ -188,7 +188,7 @@ def _node(world: str, name: str, shape: dict[str, Any]) -> NodeShape:
     strange = sorted(set(shape) - set(TIERS) - {"high_percent", "low_percent"})
     tiers = tuple((TIERS[key], _number(world, shape, key, 1)) for key in shape if key in TIERS)
     if not tiers or strange:
-        raise WorldFileError(f"world {world}: node {name} needs a tier; nobody knows {', '.join(strange) or 'more'}")
+        raise WorldFileError(f"world {world}: node {name} needs a tier; unknown keys: {', '.join(strange) or 'none'}")
     high, low = (_number(world, shape, key, 1, 100) for key in ("high_percent", "low_percent"))
     return NodeShape(name, tiers, high, low)
 
@@ -197,9 +197,9 @@ def _group(world: str, name: str, shape: dict[str, Any], before: list[str]) -> G
     strange = sorted(set(shape) - {"blocks", "parent"})
     parent = shape.get("parent", "")
     if strange:
-        raise WorldFileError(f"world {world}: of group {name} nobody knows {', '.join(strange)}")
+        raise WorldFileError(f"world {world}: group {name} has unknown keys: {', '.join(strange)}")
     if parent and parent not in before:
-        raise WorldFileError(f"world {world}: group {name} comes after its parent, and {parent!r} is not before it")
+        raise WorldFileError(f"world {world}: group {name} must be declared after its parent {parent!r}")
     return GroupShape(name, _number(world, shape, "blocks", 1, 1), parent)
 
 
@@ -217,13 +217,13 @@ def load_world(name: str, folder: Path | None = None) -> WorldFile:
     if name not in known:
         near = get_close_matches(name, known, 1, 0.5)
         hint = f"did you mean {near[0]!r}?" if near else f"{where} has {len(known)} others"
-        raise WorldFileError(f"there is no world {name!r}; {hint}")
+        raise WorldFileError(f"unknown world {name!r}; {hint}")
     try:
         text = path.read_text(encoding="utf-8")
     except OSError as error:
         raise WorldFileError(f"world {name} can't be read: {path}: {error.strerror}") from None
     except UnicodeDecodeError:
-        raise WorldFileError(f"world {name} can't be read: {path} is no text in UTF-8") from None
+        raise WorldFileError(f"world {name} can't be read: {path} is not valid UTF-8") from None
     file = parse_world(name, text)
     return file if name == written else evolve(file, kills=(), shipped=True)
 

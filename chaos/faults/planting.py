@@ -43,7 +43,7 @@ class Planting:
                 elif type(value) is dict and not key.startswith("__"):
                     found += self._in_table(value, old, new)
         if not found:
-            raise LookupError(f"{old.__qualname__} is nowhere to be replaced")
+            raise LookupError(f"cannot replace {old.__qualname__}: no reference found")
 
     def _in_table(self, handlers: dict[Any, Any], old: Callable[..., Any], new: Callable[..., Any]) -> int:
         found = 0

@@ -1,11 +1,11 @@
-"""A history: what clients asked, when, and what they were told. One JSON object a line (`specs/history.md`).
+"""Client histories: each operation with its timing and response, one JSON object per line (`specs/history.md`).
 
     {"history": 1, "clock": "common", "complete": true}
     {"client": "client/a", "session": 3, "number": 1, "op": "pin", "group": "5f...", "invoke": 4, "return": 9,
      "outcome": "ok", "effect": true, "term": 1, "revision": 12, "epoch": 7, "copy": "c0.5.0", "hold": "h3.1.0", ...}
 
-Answers carry the revision at which they were true, and routes the epoch of their group, so whether a history could have happened
-is decided by sorting (`check.py`); `search.py` tries all orders instead, and is its oracle.
+Responses carry their revision, and routes their group's epoch, so `check.py` decides linearizability by sorting. `search.py`
+tries every ordering instead, and serves as its test oracle.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ RELEASES: Final = ("unpin", "unref")
 
 
 class BadHistory(PinfoldError):
-    """Raised when a file is not a history. Nothing was decided; the sentence names file and line."""
+    """A history file is malformed and was not checked. The message names the file and line."""
 
     exit_code = 2
 
@@ -137,46 +137,46 @@ def parse(lines: Iterable[str], name: str = "history") -> History:
         try:
             document = json.loads(line)
         except ValueError:
-            raise BadHistory(f"{name}:{at}: this is no JSON") from None
+            raise BadHistory(f"{name}:{at}: invalid JSON") from None
         if not isinstance(document, dict):
-            raise BadHistory(f"{name}:{at}: a line of a history is an object")
+            raise BadHistory(f"{name}:{at}: each line must be a JSON object")
         if history is None:
             history = _header(document, f"{name}:{at}")
         else:
             history.ops.append(_op(document, at, f"{name}:{at}"))
     if history is None:
-        raise BadHistory(f"{name}: a history begins with a line that has its version")
+        raise BadHistory(f"{name}: the version header is missing")
     return history
 
 
 def _header(document: Mapping[str, Any], where: str) -> History:
     if document.get("history") != VERSION:
-        raise BadHistory(f'{where}: the first line of a history has "history": {VERSION}')
+        raise BadHistory(f'{where}: the first line must have "history": {VERSION}')
     if document.get("clock", "common") not in CLOCKS:
-        raise BadHistory(f"{where}: clock is one of {', '.join(CLOCKS)}")
+        raise BadHistory(f"{where}: clock must be one of {', '.join(CLOCKS)}")
     return History([], document.get("clock", "common"), bool(document.get("complete", False)))
 
 
 def _op(document: dict[str, Any], line: int, where: str) -> Op:
     missing = [name for name in _REQUIRED if name not in document]
     if missing:
-        raise BadHistory(f"{where}: an operation has {', '.join(missing)}")
+        raise BadHistory(f"{where}: missing fields: {', '.join(missing)}")
     returned = document.pop("return", None)
     if returned is not None and type(returned) is not int:
-        raise BadHistory(f"{where}: return is a number, or null")
+        raise BadHistory(f"{where}: return must be a number or null")
     for name, value in document.items():
         kind = _TYPES.get(name)
         if kind is None:
-            raise BadHistory(f"{where}: an operation has no {name!r}")
+            raise BadHistory(f"{where}: unknown field {name!r}")
         if type(value) is not kind:
-            raise BadHistory(f"{where}: {name} is a {kind.__name__}")
+            raise BadHistory(f"{where}: {name} must be of type {kind.__name__}")
     op = Op(**document, returned=returned, line=line)
     if op.outcome not in OUTCOMES:
-        raise BadHistory(f"{where}: outcome is one of {', '.join(OUTCOMES)}")
+        raise BadHistory(f"{where}: outcome must be one of {', '.join(OUTCOMES)}")
     if (op.returned is None) != (op.outcome == "unknown"):
-        raise BadHistory(f"{where}: an operation without an answer is unknown, and one with an answer is not")
+        raise BadHistory(f"{where}: outcome must be unknown if and only if return is null")
     if op.returned is not None and op.returned < op.invoke:
-        raise BadHistory(f"{where}: it was answered before it was asked")
+        raise BadHistory(f"{where}: return precedes invoke")
     return op
 
 

@@ -39,8 +39,8 @@ def check(history: History, budget: int = BUDGET) -> Verdict:
         violations += found
     groups = {op.group for op in history.ops if op.group}
     sessions = {op.session for op in history.ops if op.session}
-    clock = "one clock" if history.clock == "common" else "each client's own clock: real time between clients is not judged"
-    whole = "complete" if history.complete else "part of a history: what is not in it may have happened"
+    clock = "one clock" if history.clock == "common" else "per-client clocks: real-time order between clients is not checked"
+    whole = "complete" if history.complete else "partial history: unrecorded operations may have occurred"
     return Verdict(
         word, len(history.ops), len(groups), len(sessions), f"{bounds}; {clock}; {whole}", violations, time.perf_counter() - begun
     )
@@ -58,7 +58,7 @@ def _searched(history: History, loose: list[Op], word: str, budget: int) -> tupl
             found.append(Violation("LIN-1", f"no order of the operations on {group[:8]} explains their answers", result.smallest))
     bounds = f"{len(loose)} answers without a revision: all orders of {len(affected)} groups searched, {budget} steps each"
     if open_groups:
-        bounds += f"; the bound was met by {len(open_groups)}, the first {open_groups[0][:8]}"
+        bounds += f"; {len(open_groups)} reached the limit, starting with {open_groups[0][:8]}"
     if word == "violated" or found:
         return "violated", bounds, tuple(found)
     return ("unknown" if open_groups else "ok"), bounds, ()
@@ -122,9 +122,9 @@ def _sentence(op: Op, later: Op) -> str:
             (False, True): "writes follow reads: a change is ordered before what its client had read",
         }[op.effect, later.effect]
     elif later.effect:
-        kind = "a change is ordered before what had been answered before it was asked"
+        kind = "a change is ordered before an operation that completed before it began"
     else:
-        kind = "stale read: an answer is older than one that had been given before it was asked"
+        kind = "stale read: a response is older than one returned before the call began"
     return f"{kind} (revision {later.revision} after {op.revision})"
 
 
@@ -133,7 +133,9 @@ def terms_rise(history: History) -> Found:
     newest: Op | None = None
     for op in sorted((op for op in history.ops if told(op)), key=lambda op: (op.revision, op.term)):
         if newest is not None and op.term < newest.term:
-            sentence = f"revision {op.revision} is of term {op.term}, the earlier {newest.revision} of {newest.term}"
+            sentence = (
+                f"revision {op.revision} has term {op.term}, but the earlier revision {newest.revision} has term {newest.term}"
+            )
             yield Violation("EPOCH-1", sentence, (newest, op))
         if newest is None or op.term > newest.term:
             newest = op
@@ -152,10 +154,12 @@ def epochs_agree(history: History) -> Found:
         decisions = sorted(first)
         for op in ops:
             if op.epoch > op.revision:
-                yield Violation("EPOCH-1", f"epoch {op.epoch} is told at revision {op.revision}, before it was decided", (op,))
+                yield Violation(
+                    "EPOCH-1", f"epoch {op.epoch} was returned at revision {op.revision}, before it was decided", (op,)
+                )
             newest = decisions[bisect_right(decisions, op.revision) - 1]
             if newest > op.epoch:
-                sentence = f"stale read: at revision {op.revision} the epoch was {newest} already, {op.epoch} was told"
+                sentence = f"stale read: at revision {op.revision} the epoch was already {newest}, but {op.epoch} was returned"
                 yield Violation("LIN-1", sentence, (first[newest], op))
 
 
@@ -207,13 +211,13 @@ def holds_begin_and_end_once(history: History) -> Found:
             continue
         began = holds.taken.get(op.hold)
         if op.op in TAKES and op.outcome == "ok" and began is not None and _number(began) != _number(op):
-            yield Violation("HOLD-1", f"double effect: {op.hold} is taken by two numbers", (began, op))
+            yield Violation("HOLD-1", f"double effect: {op.hold} is taken by two commands", (began, op))
         if op.op in RELEASES and op.outcome == "ok":
             yield from _released(op, began, holds, history)
         elif _is_denied(op) and began is not None and op.session == began.session:  # another session's hold is unknown to it
             able = (*holds.ending.get(op.hold, ()), *holds.wide.get(began.session, ()))
             if began.revision <= op.revision and not any(_may_have_ended(one, op, history) for one in able):
-                sentence = f"lost hold: {op.hold} was taken, nobody has ended it, and its release is told {op.reason}"
+                sentence = f"lost hold: {op.hold} was taken and never ended, but its release returned {op.reason}"
                 yield Violation("HOLD-1", sentence, (began, op))
 
 
@@ -263,14 +267,14 @@ def _may_have_ended(one: Op, op: Op, history: History) -> bool:
 def _released(op: Op, began: Op | None, holds: Holds, history: History) -> Found:
     first = holds.ended[op.hold]
     if _number(first) != _number(op):
-        yield Violation("HOLD-1", f"double effect: {op.hold} is released by two numbers", (first, op))
+        yield Violation("HOLD-1", f"double effect: {op.hold} is released by two commands", (first, op))
     for one in holds.ending[op.hold]:
         if one.reason == "HoldLost" and told(one) and one.revision < op.revision:
-            yield Violation("HOLD-1", f"{op.hold} is released after it was said to be lost", (one, op))
+            yield Violation("HOLD-1", f"{op.hold} is released after it was reported lost", (one, op))
     if began is not None and began.revision >= op.revision:
         yield Violation("HOLD-1", f"{op.hold} is released at revision {op.revision}, and taken at {began.revision}", (op, began))
     if began is None and history.complete and not any(may_have_taken(one, op.hold) for one in history.ops):
-        yield Violation("HOLD-1", f"{op.hold} is released, and nobody has taken it", (op,))
+        yield Violation("HOLD-1", f"{op.hold} is released but was never taken", (op,))
 
 
 def no_evict_under_a_hold(history: History) -> Found:
@@ -319,7 +323,7 @@ def copies_are_one_thing(history: History) -> Found:
         for block, checksum in op.content.items():
             before = blocks.setdefault((op.copy, block), op)
             if before.content[block] != checksum:
-                yield Violation("BYTES-1", f"block {block} of {op.copy} is read as other bytes than before", (before, op))
+                yield Violation("BYTES-1", f"block {block} of {op.copy} changed between reads", (before, op))
 
 
 RULES: Final[tuple[Callable[[History], Found], ...]] = (

@@ -1,11 +1,10 @@
-"""The simulator: a whole cluster of the shipped machines on virtual time, from one seed, with everything that may go wrong.
+"""Deterministic simulation: a cluster of the production state machines on virtual time, with seeded fault injection.
 
-    outcome = simulate(7, steps=400, profile="storm")          # the same outcome wherever and whenever it is run
+    outcome = simulate(7, steps=400, profile="storm")          # the same outcome on every run and host
     outcome.verdict, outcome.digest, outcome.faults, outcome.reproduce
 
-Callers do what the seed says, faults come as often as the profile says, and after every event the invariants are checked. Then
-faults stop, everything must come to rest, and what clients were told must be a history that could have happened
-(specs/simulator.md).
+The seed determines the workload and the profile the fault rates. Invariants are checked after every event. Once faults stop, the
+cluster must reach quiescence and the client history must be consistent (specs/simulator.md).
 """
 
 from __future__ import annotations
@@ -43,7 +42,7 @@ search for an order of the history has met its bound; `broken`: an error that is
 
 
 class BadRun(PinfoldError):
-    """Raised when a run can't be begun as it was asked for. Nothing has been done."""
+    """The simulation's arguments are invalid. Nothing was run."""
 
     exit_code = 2
 
@@ -139,7 +138,7 @@ class Plan:
 def plan(seed: int, *, profile: str = "storm", actions: Sequence[Any] | None = None, **more: Any) -> Plan:
     """A plan from what a caller says. Raises `BadRun` for a profile or an action that is none."""
     if profile not in PROFILES:
-        raise BadRun(f"there is no profile {profile!r}; there are {', '.join(PROFILES)}")
+        raise BadRun(f"unknown profile {profile!r}: choose one of {', '.join(PROFILES)}")
     steps = None if actions is None else [_step(each) for each in actions]
     return Plan(seed, PROFILES[profile], actions=steps, **more)
 
@@ -152,7 +151,7 @@ def _step(given: Any) -> Step:
                 ranges = ", ".join(f"{each} {pool.start} to {pool.stop - 1}" for each, pool in pools.items())
                 raise BadRun(f"{name} takes {len(pools)} numbers ({ranges}), not {json.dumps(numbers)}")
             return name, tuple(numbers)
-    raise BadRun(f"an action is [name, [numbers]], and its name one of {', '.join(ACTIONS)}; not {json.dumps(given)}")
+    raise BadRun(f"an action must be [name, [numbers]] with a name among {', '.join(ACTIONS)}; got {json.dumps(given)}")
 
 
 def _is_outside(number: int, pool: range) -> bool:
@@ -308,7 +307,7 @@ def summary(outcomes: Sequence[Outcome]) -> list[str]:
     return [
         f"{total.runs} runs, {total.actions:,} actions, {total.events:,} events, {total.virtual_ms // 1_000:,} s of virtual time",
         f"faults: {faults or 'none'}",
-        f"answers of {len(total.answers)} kinds; {rows} rows never taken, {checks} checks that never refused (--json names them)",
+        f"{len(total.answers)} response kinds; {rows} transitions never taken, {checks} checks that never refused (see --json)",
     ]
 
 
@@ -352,4 +351,4 @@ def _outcome(wanted: Plan, command: Sequence[str], hash_seed: str) -> Outcome:
         return Outcome(**json.loads(ended.stdout)["runs"][0])
     except ValueError:
         last = (ended.stderr.strip().splitlines() or ["nothing"])[-1]
-        raise BadRun(f"seed {wanted.seed} under PYTHONHASHSEED={hash_seed} ended {ended.returncode} and said: {last}") from None
+        raise BadRun(f"seed {wanted.seed} under PYTHONHASHSEED={hash_seed} exited with code {ended.returncode}: {last}") from None

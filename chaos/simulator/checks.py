@@ -66,14 +66,14 @@ def _has_gone(world: World, after: DirectoryState, group: Group, copy: Copy) -> 
         if record.alive and record.incarnation == copy.incarnation and node.boot == record.boot:
             there = node.state.copies.get(copy.id)
             if there is not None and there.condition is Condition.VERIFIED and there.manifest == group.manifest:
-                raise broken("INV-1", f"{copy.id} is said to be gone, and {node.boot} has it")
+                raise broken("INV-1", f"{copy.id} is recorded as gone, but {node.boot} has it")
 
 
 def _is_going(before: DirectoryState, after: DirectoryState, now: Group, left: dict[CopyId, Copy], moved: bool) -> None:
     readable = [copy.id for copy in before.copies[now.id] if is_readable(copy)]
     if now.reason is Reason.LOST:
         if kept := [copy_id for copy_id in readable if copy_id in left]:
-            raise broken("MOVE-1", f"said to be lost while {kept[0]} could be read")
+            raise broken("MOVE-1", f"reported lost while {kept[0]} was readable")
     elif now.reason in (Reason.EVICTED, Reason.DRAINED):
         # An absent copy's pins keep it in the record, retiring; they don't keep the group.
         pinned = [copy_id for copy_id in readable if copy_id in after.pinned and not left[copy_id].absent]
@@ -93,7 +93,7 @@ def store_has_what_was_committed(world: World, found: DirectoryState) -> None:
     world.durable.meta = evolve(meta, clock_ms=min(meta.clock_ms, found.meta.clock_ms))  # a look alone is not committed
     check_progress(world.durable, found)
     if not any(all(getattr(one, name) == getattr(found, name) for name in DURABLE) for one in [world.durable, *world.committed]):
-        raise broken("DUR-1", "the store gives back something else than what was committed")
+        raise broken("DUR-1", "the store returned different records than were committed")
     world.durable = found.copy()
     world.committed.clear()
     nobody_knows_more(world, found)
@@ -104,11 +104,11 @@ def nobody_knows_more(world: World, found: DirectoryState) -> None:
     for member in world.clients():
         newest = max(member.machine.state.revision, member.machine.state.session.id)
         if newest > found.meta.revision:
-            raise broken("DUR-1", f"{member.address} was told of revision {newest}, which is not durable")
+            raise broken("DUR-1", f"{member.address} received revision {newest}, which is not durable")
     for member in world.nodes():
         for copy_id in member.machine.state.copies:
             if copy_id.revision > found.meta.revision and copy_id != STRANGE:
-                raise broken("DUR-1", f"{member.address} was told of {copy_id}, which is not durable")
+                raise broken("DUR-1", f"{member.address} received {copy_id}, which is not durable")
 
 
 def whole_copies_are_taken_in(world: World, before: DirectoryState, after: DirectoryState, ready: Ready) -> None:
@@ -124,7 +124,7 @@ def whole_copies_are_taken_in(world: World, before: DirectoryState, after: Direc
             if copy is None or copy.condition is not Condition.VERIFIED or (told and told.revision == world.anew_at):
                 continue
             if copy.spec.group not in after.groups and not is_old(before, copy.spec.key, copy_id.revision):
-                raise broken("COPY-2", f"{member.address} alone has {copy_id}, and is to free it")
+                raise broken("COPY-2", f"{member.address} was ordered to free the only copy, {copy_id}")
 
 
 def renewals_come_first(loop: DirectoryLoop, before: DirectoryState, after: DirectoryState) -> None:
@@ -133,9 +133,9 @@ def renewals_come_first(loop: DirectoryLoop, before: DirectoryState, after: Dire
     ended = before.sessions.keys() - after.sessions.keys()
     for _, message in loop.waiting if lapsed or ended else ():
         if isinstance(message, Heartbeat) and not message.last and lapsed.get(message.node) == message.incarnation:
-            raise broken("LEASE-1", f"{message.node} has lapsed, and its heartbeat was there")
+            raise broken("LEASE-1", f"the lease of {message.node} expired with a heartbeat queued")
         if isinstance(message, KeepAlive) and message.session in ended:
-            raise broken("LEASE-1", f"session {message.session} is over, and its renewal was there")
+            raise broken("LEASE-1", f"session {message.session} expired with a renewal queued")
 
 
 # ---- all machines at one instant ---------------------------------------------------------------------------------
@@ -166,7 +166,7 @@ def _answers_of(state: DirectoryState, member: Member) -> None:
     applied, _ = state.progress.get(session, (0, 0))
     for number in member.machine.state.numbers:
         if number <= applied and (session, number) not in state.answers:
-            raise broken("ONCE-1", f"the answer to {member.address}'s number {number} was dropped, and nobody has it")
+            raise broken("ONCE-1", f"the response to {member.address}'s command {number} was dropped before delivery")
 
 
 def whole_state(world: World) -> None:
@@ -182,7 +182,7 @@ def whole_state(world: World) -> None:
                 tier = world.remote if place.instance.place else member.tiers[place.instance.tier]
                 whole = place.stage in (Stage.VERIFIED, Stage.SPARE)
                 if whole and copy.id not in world.damaged and not tier.bytes_of(copy.id):
-                    raise broken("COPY-2", f"{member.address} has verified {copy.id}, and no bytes of it")
+                    raise broken("COPY-2", f"{member.address} has verified {copy.id} but lacks its data")
 
 
 def same_facts(found: DirectoryState, wanted: DirectoryState) -> None:

@@ -41,7 +41,7 @@ def finish(run: Run) -> None:
     holds_agree(run)
     read_what_is_held(run)
     release_everything(run)
-    _until(run, "all that was held is given back", _released)
+    _until(run, "all holds are released", _released)
     close_sessions(run)
     _until(run, "nothing is left over", _at_rest)
     _same_as_store(run)
@@ -79,7 +79,7 @@ def _calm(run: Run) -> list[str]:
     for member in run.world.nodes():
         node = member.machine
         if node.state.fenced:
-            raise broken("LIVE-1", f"{node.boot} was fenced off, and nobody else has its name")
+            raise broken("LIVE-1", f"{node.boot} was fenced although no other node has its name")
         record = directory.nodes.get(node.config.name)
         link = directory.links.get(node.config.name)
         if record is None or record.boot != node.boot or link is None or not link.ready:
@@ -95,7 +95,7 @@ def _released(run: Run) -> list[str]:
     wrong = _calm(run)
     for member in run.world.clients():
         left = directory.held.get(_owner(member), ())
-        wrong += [f"{member.address} gave everything back and still has {hold}" for hold in left]
+        wrong += [f"{member.address} released everything but still has {hold}" for hold in left]
     return wrong
 
 
@@ -105,12 +105,12 @@ def _at_rest(run: Run) -> list[str]:
     wrong = [f"{one.invariant} {one.what}" for one in audit(directory, nodes, run.world.config)]
     wrong += [f"session {session} has not ended" for session in directory.sessions]
     wrong += [f"{waiter} waits" for waiter in directory.waiters]
-    wrong += [f"{copy.id} goes" for copies in directory.copies.values() for copy in copies if copy.role is Role.FREEING]
+    wrong += [f"{copy.id} is being freed" for copies in directory.copies.values() for copy in copies if copy.role is Role.FREEING]
     for member in run.world.nodes():
         wrong += _space_adds_up(directory, member.machine)
     if run.world.shape.with_store:
         listed, there = set(directory.copies_at.get(STORE, ())), set(run.world.remote.copies())
-        wrong += [f"the store has {copy}, which is in no record" for copy in sorted(there - listed)]
+        wrong += [f"the store has the orphaned object {copy}" for copy in sorted(there - listed)]
         wrong += [f"the store lacks {copy}" for copy in sorted(listed - there)]
     return wrong
 
@@ -154,7 +154,7 @@ def holds_agree(run: Run) -> None:
                 run.kept[client].setdefault(line.hold, Kept(line.hold, line.kind, line.group, line.request, line.copy))
         given = {kept.hold for kept in run.kept[client].values()}
         if known - given:
-            raise broken("HOLD-1", f"{client}'s machine holds what no caller was given: {sorted(known - given)}")
+            raise broken("HOLD-1", f"{client} has holds that no caller received: {sorted(known - given)}")
 
 
 def read_what_is_held(run: Run) -> None:
@@ -214,7 +214,7 @@ def release_everything(run: Run) -> None:
                 run.ask(client, Do(body), run.world.shape.ms(5_000))
         return [f"{client} still has {hold}" for client in CLIENTS for hold in run.kept[client]]
 
-    _until(run, "every hold is given back", left)
+    _until(run, "every hold is released", left)
 
 
 def close_sessions(run: Run) -> None:

@@ -123,7 +123,7 @@ class Member:
     def send(self, target: str, message: Any) -> None:
         for block in getattr(message, "data", ()):  # a wire copies them now
             if isinstance(block, Lent) and block.returned:
-                raise InvariantViolation("LENT-1", f"{type(message).__name__} reads a buffer that its caller has back")
+                raise InvariantViolation("LENT-1", f"{type(message).__name__} reads a buffer after its call returned")
         self.says(self.port.send, target, message)
 
     def poll(self, timeout_ms: int, fds: Sequence[int] = ()) -> list[tuple[Peer, Any]]:

@@ -291,14 +291,14 @@ class Run:
 
     def _failed(self, asked: Asked, outcome: Failed) -> None:
         if isinstance(asked.op, WHOLE) and outcome.refusal.reason in SENSELESS and getattr(asked.op, "near", "") != STORE:
-            raise broken("ANSWER-1", f"{asked.client} has done nothing wrong, and is told {outcome.refusal}")
+            raise broken("ANSWER-1", f"{asked.client} made a valid call but received {outcome.refusal}")
         body = getattr(asked.op, "body", None)
         if isinstance(body, c.Unpin | c.Unref):
             kept = self.kept[asked.client].get(body.hold)
             reason = outcome.refusal.reason
             if reason in ("AlreadyDone", "UnknownHold", "HoldLost", "SessionEnded"):
                 if kept is not None and reason != "HoldLost" and not self._may_be_over(asked, kept):
-                    raise broken("HOLD-1", f"{body.hold} was given to {asked.client} and not back: {outcome}")
+                    raise broken("HOLD-1", f"{body.hold} was granted to {asked.client} and not released: {outcome}")
                 self.kept[asked.client].pop(body.hold, None)
 
     def _may_be_over(self, asked: Asked, kept: Kept) -> bool:
@@ -347,7 +347,7 @@ class Run:
         for place, tier in {**places, **self.world.disks, "the store": self.world.remote}.items():
             old = [copy for copy in tier.copies() if copy.revision <= since]
             if old:
-                raise broken("LIN-1", f"a purge is said to be over, and {place} has {old}")
+                raise broken("LIN-1", f"a purge is reported complete, but {place} has {old}")
 
     def _evicted(self, answer: a.EvictAccepted) -> None:
         """What was sealed before the eviction is not readable by asking any more. (A replayed answer may be old.)"""
@@ -374,7 +374,7 @@ class Run:
             if last < 0:
                 raise broken("COPY-1", f"g{number}: version {version} was read and is not sealed")
             if last < asked.seals:
-                raise broken("LIN-1", f"g{number}: read version {version}, which was over when the read began")
+                raise broken("LIN-1", f"g{number}: read version {version}, which was obsolete when the read began")
             self._knows(asked, got.group, got.route.manifest)
         if got.hold is not None:
             self._keep(asked.client, Kept(got.hold, HoldKind.PIN, got.group, asked.op.request, got.route.copy, got.route))
@@ -383,7 +383,7 @@ class Run:
         op: PutGroup = asked.op
         mine = manifest_hash(op.spec.checksum, op.spec.sizes, op.checksums)
         if mine not in self.sealed[done.group]:
-            raise broken("COPY-1", f"g{NUMBER_OF[done.group]} is said to be there, and these bytes of it were never sealed")
+            raise broken("COPY-1", f"g{NUMBER_OF[done.group]} is reported to exist, but this data was never sealed")
         self._knows(asked, done.group, mine)
         self.first.setdefault(done.group, done.copy)
         if done.hold is not None:

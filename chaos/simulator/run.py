@@ -60,18 +60,18 @@ _DEVICES: Final[dict[Action, int]] = {t.device_fails: 8, t.slow_work: 3, t.tier_
 PROFILES: Final[dict[str, Profile]] = {
     each.name: each
     for each in (
-        Profile("calm", "nothing goes wrong", {}, {"wire": _QUIET, "bite": 1}),
-        Profile("network", "messages are lost, repeated, overtaken, cut off one way or both", _NETWORK, {"wire": STORMS[1]}),
-        Profile("crashes", "processes die, also between two outputs, and return; two have one name", _CRASHES, {"wire": _QUIET}),
-        Profile("pauses", "processes stop and return, clocks drift and jump", _PAUSES, {"wire": _QUIET, "drift": True}),
-        Profile("store", "commits fail, find no room, are slow or of unknown outcome", _STORE, {"wire": _QUIET}),
-        Profile("memory", "the directory has no disk, and dies at any time", _MEMORY, {"wire": _QUIET, "memory": True}),
-        Profile("tiers", "byte work fails, is slow, finds no room, rot or nothing", _TIERS, {"wire": _QUIET, "bite": 1}),
-        Profile("devices", "a device's memory is short, slow, or lost with all of it", _DEVICES, {"wire": _QUIET, "hbm": 6}),
-        Profile("purges", "all groups go; nodes and directory have no disk", _PURGES, {"wire": _QUIET, "memory": True, "ssd": 0}),
-        Profile("storm", "all of it, without devices", t.FAULTS, {"wire": STORMS[1], "drift": True}),
-        Profile("shipped", "all of it, with the defaults that are shipped", t.FAULTS, {"wire": STORMS[1], "shipped": True}),
-        Profile("mixed", "as the seed says: nothing but the wire's faults, some of all, or many", t.FAULTS, by_seed=True),
+        Profile("calm", "no faults", {}, {"wire": _QUIET, "bite": 1}),
+        Profile("network", "message loss, duplication, reordering and partitions", _NETWORK, {"wire": STORMS[1]}),
+        Profile("crashes", "crashes (also between outputs), restarts and name clashes", _CRASHES, {"wire": _QUIET}),
+        Profile("pauses", "process pauses, clock drift and clock jumps", _PAUSES, {"wire": _QUIET, "drift": True}),
+        Profile("store", "failed, slow or uncertain commits; a full metadata store", _STORE, {"wire": _QUIET}),
+        Profile("memory", "crashes of a directory with in-memory metadata", _MEMORY, {"wire": _QUIET, "memory": True}),
+        Profile("tiers", "failed or slow I/O, full tiers, corruption, data loss", _TIERS, {"wire": _QUIET, "bite": 1}),
+        Profile("devices", "exhausted, slow or lost device memory", _DEVICES, {"wire": _QUIET, "hbm": 6}),
+        Profile("purges", "purges, with diskless nodes and directory", _PURGES, {"wire": _QUIET, "memory": True, "ssd": 0}),
+        Profile("storm", "all faults except device faults", t.FAULTS, {"wire": STORMS[1], "drift": True}),
+        Profile("shipped", "all faults, with default settings", t.FAULTS, {"wire": STORMS[1], "shipped": True}),
+        Profile("mixed", "chosen by the seed: network faults only, a few of every kind, or many", t.FAULTS, by_seed=True),
     )
 }
 
@@ -203,7 +203,7 @@ def shrink(failure: Failure, again: Callable[[Sequence[Step]], Run | Failure]) -
 
 
 class BadLine(PinfoldError):
-    """Raised for a line that is no action of a simulated cluster. Nothing has been done."""
+    """A line is not a valid simulator action. Nothing was run."""
 
     exit_code = 2
 
@@ -218,14 +218,14 @@ def step_of(words: Sequence[str]) -> Step:
     """The action that a line stands for. Raises `BadLine`."""
     action = ACTIONS.get(words[0])
     if action is None:
-        raise BadLine(f"a simulated cluster knows no {words[0]!r}")
+        raise BadLine(f"unknown simulator action {words[0]!r}")
     pools = arguments(action)
     given = dict(word.split("=", 1) for word in words[1:] if "=" in word)
     if len(given) != len(words) - 1 or given.keys() != pools.keys():
         raise BadLine(f"{words[0]} takes {' '.join(f'{key}=N' for key in pools) or 'nothing'}, not {' '.join(words[1:])}")
     for key, pool in pools.items():
         if not given[key].isdecimal() or int(given[key]) not in pool:
-            raise BadLine(f"{words[0]}: {key} is {pool.start} to {pool.stop - 1}, not {given[key]}")
+            raise BadLine(f"{words[0]}: {key} must be {pool.start} to {pool.stop - 1}, not {given[key]}")
     return words[0], tuple(int(given[key]) for key in pools)
 
 
@@ -237,7 +237,7 @@ class SimPlay:
 
     def __init__(self, seed: int, profile: str) -> None:
         if profile not in PROFILES:
-            raise BadLine(f"there is no profile {profile!r}; there are {', '.join(PROFILES)}")
+            raise BadLine(f"unknown profile {profile!r}: choose one of {', '.join(PROFILES)}")
         self.lines: list[str] = []
         self.run = Run(evolve(shape_of(seed), **PROFILES[profile].shape))
         self.run.start()

@@ -160,7 +160,7 @@ class World(VirtualTime):
         if member is self.deposed:
             self.counts.note("deposed directories stopped by the store")
         elif isinstance(error, StoreFenced):
-            raise InvariantViolation("EPOCH-1", f"nobody else leads, and {error}") from error
+            raise InvariantViolation("EPOCH-1", f"no other directory is active, but {error}") from error
         if self.lives(member):
             self.crash_directory() if member is not self.deposed else self._leave(member)
         self.after(1 + self.chance.below(200), self.revive_directory)

@@ -134,7 +134,7 @@ class Team:
         while self.workers and time.monotonic() < until:
             said += self.poll(0.2)
         if self.workers:
-            raise WorldError(f"{self.workers[0].name} does not leave")
+            raise WorldError(f"{self.workers[0].name} did not exit")
         return said
 
     def end(self) -> None:
@@ -171,7 +171,7 @@ def load_requests(trace: str, seed: int, requests: int | None) -> list[TraceRequ
     if trace:
         return in_time_order(read_trace(trace, requests))
     if requests is None:
-        raise ValueError("the generator has no end: say how many requests")
+        raise ValueError("the generator is unbounded: specify the number of requests")
     return list(workload.generate(seed, requests))
 
 

@@ -1,4 +1,4 @@
-"""Request traces in the Mooncake format: one JSON object a line.
+"""Request traces in the Mooncake format: one JSON object per line.
 
     {"timestamp": 27482, "input_length": 6955, "output_length": 52, "hash_ids": [46, 47, 48, ...]}
 
@@ -52,9 +52,9 @@ _NO_HASHES: Final = "no block hashes: the field hash_ids is missing, and prefix 
 
 
 class TraceError(PinfoldError):
-    """Raised when a trace cannot be read or is not one: the caller names another file or mends this one.
+    """A trace file is unreadable or malformed.
 
-    `line` is the 1-based number of the line, 0 when it is about the file as a whole.
+    `line` is the 1-based line number, or 0 for an error about the whole file.
     """
 
     exit_code = 2
@@ -86,7 +86,7 @@ def read_trace(path: str | Path, requests: int | None = None, block_tokens: int 
     parsed = ((number, parse_request(line, file, number)) for number, line in islice(_lines(file), requests))
     sample = list(islice(parsed, SAMPLE_REQUESTS))
     if not sample and requests != 0:
-        raise TraceError(file, 0, "is empty; a trace has one JSON object a line")
+        raise TraceError(file, 0, "is empty; a trace has one JSON object per line")
     size = block_tokens or _infer_block_tokens(file, sample)
     parents: dict[int, int] = {}
     for number, request in chain(sample, parsed):
@@ -191,7 +191,7 @@ def parse_request(line: bytes, file: str, number: int) -> TraceRequest:
     except RecursionError:
         raise wrong("not a request: nested too deeply") from None
     except ValueError as error:  # a number of thousands of digits
-        raise wrong(f"not JSON that is understood here: {str(error).splitlines()[0]}") from None
+        raise wrong(f"unsupported JSON: {str(error).splitlines()[0]}") from None
     if not isinstance(found, dict):
         raise wrong(f"expected a JSON object, got {_show(found)}")
     ids = found.get("hash_ids")

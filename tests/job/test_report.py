@@ -260,7 +260,7 @@ def test_the_curve_of_hit_rates_has_a_line_for_each_group_size_and_ends_unbounde
     assert all(upper[1] < lower[1] for upper, lower in zip(one, four, strict=True)), "one block a group is above"
     assert all(left[0] < right[0] for left, right in pairwise(one))
     words = Reader(plot.page("Hit rate", "", [plot.charts([chart])])).words
-    assert {"1 block a group", "4 blocks a group", "unbounded"} <= set(words)
+    assert {"1 block per group", "4 blocks per group", "unbounded"} <= set(words)
     assert "nothing happened" in plot.hit_rate_curve({})
 
 

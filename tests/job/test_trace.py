@@ -61,7 +61,7 @@ BAD = {
     "not JSON": (b'{"timestamp": 1,', "not JSON at column 17"),
     "two objects": (line() + line(), "not JSON at column"),
     "not UTF-8": (b'{"timestamp": "\xff"}', "byte 16 of the line is not UTF-8"),
-    "endless digits": (b'{"timestamp": ' + b"9" * 5000 + b"}", "not JSON that is understood here"),
+    "endless digits": (b'{"timestamp": ' + b"9" * 5000 + b"}", "unsupported JSON"),
     "a pit": (b"[" * 200_000, "nested too deeply"),
     "a list": (b"[1, 2]", "expected a JSON object, got [1, 2]"),
     "null": (b"null", "expected a JSON object, got null"),

@@ -78,7 +78,7 @@ def test_the_code_of_lesson_1_runs_and_shows_the_machine_as_it_is() -> None:
 def test_an_old_write_is_too_much_for_the_shelf_as_lesson_1_says(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shelf, "LATE", shelf.SCRIPT)
     found = explore(shelf.ShelfWorld())
-    assert (found.outcome, found.what) == (Outcome.DEADLOCK, "nothing can happen any more: the shelf waits for a writer")
+    assert (found.outcome, found.what) == (Outcome.DEADLOCK, "no step is enabled: the shelf waits for a writer")
 
 
 def test_a_learner_edits_is_told_a_story_repairs_in_another_way_and_is_told_so(tmp_path: Path) -> None:

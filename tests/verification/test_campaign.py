@@ -124,7 +124,7 @@ def test_each_named_mutant_is_looked_for_and_one_that_lives_is_told(tmp_path: Pa
     (tmp_path / "small.toml").write_text(text)
     found = mutants_of(["small"], folder=tmp_path)
     assert [(one.mutant, lives(one)) for one in found] == [("writes_outlive_sessions", False), ("two_owners", True)]
-    assert "dies of" in mutant_line(found[0])
+    assert "killed by" in mutant_line(found[0])
     assert "LIVES" in mutant_line(found[1])
 
 
@@ -158,7 +158,7 @@ def test_whatever_a_whole_run_went_through_no_topic_is_left_out() -> None:
     )  # fmt: skip
     seen = [check_world(load_world(name), states_max=6_000) for name in shown]
     assert document(seen)["topics_never_seen"] == []
-    assert "topics that no world went through (0): none" in summary(seen)
+    assert "topics not covered (0): none" in summary(seen)
     assert "crash of a client" in document(seen[1:])["topics_never_seen"]
 
 

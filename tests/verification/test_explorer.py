@@ -109,7 +109,7 @@ def test_a_livelock_that_grows_is_named() -> None:
 
     found = explore(Growing(ways, rest=()), states_max=50)
     assert found.outcome is Outcome.INCOMPLETE
-    assert found.what == "a livelock that grows, where only numbers change: ask N; answer N; timer N"
+    assert found.what == "a livelock in which only counters grow: ask N; answer N; timer N"
     assert len(found.loop) == 3
     faults = {at: [(after, after % 3 == 0) for after, _ in steps] for at, steps in ways.items()}
     paid = explore(Growing({at: [*steps, (900, False)] for at, steps in faults.items()}, rest=(900,)), states_max=50)
@@ -238,7 +238,7 @@ def test_a_planted_livelock_is_a_trap_with_a_circle() -> None:
     checked = check_world(parse_world("small", MOVE), mutant="orders_are_not_repeated")
     assert checked.outcome == "LIVENESS"
     assert checked.code == 13
-    assert any("for ever" in line for line in checked.transcript)
+    assert any("forever" in line for line in checked.transcript)
 
 
 @pytest.mark.parametrize(
@@ -295,7 +295,7 @@ def test_the_page_that_says_why_names_worlds_that_find_the_fault() -> None:
 
 def test_who_plants_a_fault_where_it_does_no_harm_hears_where_it_does(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["check", "--world", "reader_dies", "--mutant", "two_owners"]) == 0
-    assert "does no harm here. It does in deposed_directory\n" in capsys.readouterr().out
+    assert "causes no violation in this world. It is detected by deposed_directory\n" in capsys.readouterr().out
 
 
 def test_a_story_has_the_steps_the_verdict_and_how_to_see_it_again(capsys: pytest.CaptureFixture[str]) -> None:

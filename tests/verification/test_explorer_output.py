@@ -178,8 +178,8 @@ def test_nothing_is_written_where_nothing_was_found(tmp_path: Path, capsys: pyte
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        (["--world", "moev"], "there is no world 'moev'; did you mean 'move'?"),
-        (["--world", "zzzz"], "there is no world 'zzzz'; "),
+        (["--world", "moev"], "unknown world 'moev'; did you mean 'move'?"),
+        (["--world", "zzzz"], "unknown world 'zzzz'; "),
         (["--world", "move", "--mutant", "two_owner"], "unknown mutant 'two_owner'; did you mean 'two_owners'?"),
         (["--world", "move", "--mutant", "zzzz"], "unknown mutant 'zzzz'; "),
         (["--world", "move", "--max-states", "-1"], "-1 is not in the range"),
@@ -201,16 +201,16 @@ def test_bad_input_is_one_sentence_and_exit_code_2(arguments: list[str], said: s
 @pytest.mark.parametrize(
     ("before", "after", "said"),
     [
-        ("drop = 1", "drop = -1", "drop is a whole number, 0 or more, not -1"),
-        ("drop = 1", "drop = 'x'", "drop is a whole number"),
-        ("dram = 1", "dram = 0", "dram is a whole number, 1 or more"),
-        ("[groups.g]", "[groups.g]\nblocks = 0", "blocks is a whole number, 1 or more"),
-        ("[groups.g]", "[groups.g]\nparent = 'h'", "group g comes after its parent, and 'h' is not before it"),
-        ("[groups.g]", "[groups.g]\ncolour = 1", "of group g nobody knows colour"),
-        ("[nodes.n1]", "pipelined = 1\n[nodes.n1]", "pipelined is true or false"),
-        ("[nodes.n1]", "tier = 'slow'\n[nodes.n1]", "its tier is fast or deep, not 'slow'"),
-        ("[nodes.n1]", "setup = 'x'\n[nodes.n1]", "setup is a list of texts"),
-        ("[nodes.n1]\ndram = 1", "nodes = 3", "nodes is a table, not 3"),
+        ("drop = 1", "drop = -1", "drop must be a whole number, 0 or more, not -1"),
+        ("drop = 1", "drop = 'x'", "drop must be a whole number"),
+        ("dram = 1", "dram = 0", "dram must be a whole number, 1 or more"),
+        ("[groups.g]", "[groups.g]\nblocks = 0", "blocks must be a whole number, 1 or more"),
+        ("[groups.g]", "[groups.g]\nparent = 'h'", "group g must be declared after its parent 'h'"),
+        ("[groups.g]", "[groups.g]\ncolour = 1", "group g has unknown keys: colour"),
+        ("[nodes.n1]", "pipelined = 1\n[nodes.n1]", "pipelined must be true or false"),
+        ("[nodes.n1]", "tier = 'slow'\n[nodes.n1]", "tier must be fast or deep, not 'slow'"),
+        ("[nodes.n1]", "setup = 'x'\n[nodes.n1]", "setup must be a list of strings"),
+        ("[nodes.n1]\ndram = 1", "nodes = 3", "nodes must be a table, not 3"),
         ("about =", "about", "world wrong: "),
     ],
 )
@@ -226,7 +226,7 @@ def test_a_world_with_a_wrong_value_is_refused_in_one_sentence(before: str, afte
 def test_a_world_that_cannot_be_read_is_refused(tmp_path: Path) -> None:
     (tmp_path / "latin.toml").write_bytes(b"about = '\xe9'")
     (tmp_path / "folder.toml").mkdir()
-    with pytest.raises(WorldFileError, match=r"world latin can't be read: .*latin\.toml is no text in UTF-8"):
+    with pytest.raises(WorldFileError, match=r"world latin can't be read: .*latin\.toml is not valid UTF-8"):
         load_world("latin", tmp_path)
     with pytest.raises(WorldFileError, match=r"world folder can't be read: .*Is a directory"):
         load_world("folder", tmp_path)

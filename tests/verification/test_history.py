@@ -95,7 +95,7 @@ def test_clients_with_clocks_of_their_own_are_judged_by_their_own_order() -> Non
     assert judged(*apart).word == "violated"
     verdict = judged(*apart, clock="own")
     assert verdict.word == "ok"
-    assert "not judged" in verdict.bounds
+    assert "not checked" in verdict.bounds
     assert judged(look((1, 2), 12, 7), look((3, 4), 11, 7), clock="own").word == "violated"
 
 
@@ -179,7 +179,7 @@ def test_answers_without_a_revision_are_searched_and_a_bound_that_is_met_is_said
     assert len(verdict.violations[0].ops) == 2
     tangled = check(History([*loose, *backwards]), budget=5)
     assert tangled.word == "unknown"
-    assert "the bound was met by 1" in tangled.bounds
+    assert "1 reached the limit" in tangled.bounds
 
 
 ORDERED = ("real_time", "epochs_agree", "changes_happen_once", "holds_begin_and_end_once", "no_evict_under_a_hold")
@@ -272,18 +272,18 @@ def test_a_file_gives_back_what_was_saved(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("lines", "sentence"),
     [
-        ([], "begins with a line that has its version"),
-        (["{"], "history:1: this is no JSON"),
-        (["[]"], "history:1: a line of a history is an object"),
-        (['{"history": 9}'], 'has "history": 1'),
-        (['{"history": 1, "clock": "sun"}'], "clock is one of common, own"),
-        (['{"history": 1}', '{"op": "pin"}'], "history:2: an operation has client, invoke"),
-        (['{"history": 1}', '{"client": "a", "op": "pin", "invoke": 1, "colour": 3}'], "an operation has no 'colour'"),
-        (['{"history": 1}', '{"client": "a", "op": "pin", "invoke": "1"}'], "invoke is a int"),
-        (['{"history": 1}', '{"client": "a", "op": "pin", "invoke": 1, "return": "x"}'], "return is a number, or null"),
-        (['{"history": 1}', '{"client": "a", "op": "pin", "invoke": 1, "return": 2, "outcome": "fine"}'], "outcome is one of"),
-        (['{"history": 1}', '{"client": "a", "op": "pin", "invoke": 1, "return": 2}'], "without an answer is unknown"),
-        (['{"history": 1}', '{"client": "a", "op": "pin", "invoke": 3, "return": 2, "outcome": "ok"}'], "answered before"),
+        ([], "the version header is missing"),
+        (["{"], "history:1: invalid JSON"),
+        (["[]"], "history:1: each line must be a JSON object"),
+        (['{"history": 9}'], 'must have "history": 1'),
+        (['{"history": 1, "clock": "sun"}'], "clock must be one of common, own"),
+        (['{"history": 1}', '{"op": "pin"}'], "history:2: missing fields: client, invoke"),
+        (['{"history": 1}', '{"client": "a", "op": "pin", "invoke": 1, "colour": 3}'], "unknown field 'colour'"),
+        (['{"history": 1}', '{"client": "a", "op": "pin", "invoke": "1"}'], "invoke must be of type int"),
+        (['{"history": 1}', '{"client": "a", "op": "pin", "invoke": 1, "return": "x"}'], "return must be a number or null"),
+        (['{"history": 1}', '{"client": "a", "op": "pin", "invoke": 1, "return": 2, "outcome": "x"}'], "outcome must be one of"),
+        (['{"history": 1}', '{"client": "a", "op": "pin", "invoke": 1, "return": 2}'], "unknown if and only if return is null"),
+        (['{"history": 1}', '{"client": "a", "op": "pin", "invoke": 3, "return": 2, "outcome": "ok"}'], "return precedes invoke"),
     ],
 )
 def test_what_is_no_history_is_one_sentence(lines: list[str], sentence: str) -> None:

@@ -46,14 +46,14 @@ def test_what_is_refused_names_its_reason_its_check_and_who_stands_in_the_way() 
     world = World(load_world("held_group"))
     state = world.initial()
     assert not [one for one in look(world, state)["refused"] if one["ask"] == "Evict(g)"]
-    for text in ("a wants: pin g", "directory hears: Pin"):
+    for text in ("a requests: pin g", "directory receives: Pin"):
         state = go(world, state, at(look(world, state), text))
     shown = look(world, state)
     (hold,), (copy,) = shown["directory"]["holds"].values(), shown["directory"]["groups"]["g"]["copies"]
     assert hold == {"kind": "PIN", "group": "g", "copy": copy, "client": "a", "lost": False}
     (evict,) = [one for one in shown["refused"] if one["ask"] == "Evict(g)"]
     assert (evict["reason"], evict["check"], evict["row"]) == ("Pinned", "unpinned", "LOCAL/EVICT")
-    for text in ("b wants: evict g", "directory hears: Evict"):
+    for text in ("b requests: evict g", "directory receives: Evict"):
         step = look(world, state)["next"][place := at(look(world, state), text)]
         state = go(world, state, place)
     assert [answer["kind"] for answer in step["answers"]] == ["Refused"]

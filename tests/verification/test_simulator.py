@@ -130,7 +130,7 @@ def test_an_order_that_comes_from_a_hash_is_found_and_its_first_event_told() -> 
 
 
 def test_a_process_that_says_nothing_is_one_sentence() -> None:
-    with pytest.raises(BadRun, match="seed 5 under PYTHONHASHSEED=1 ended 7 and said: nothing"):
+    with pytest.raises(BadRun, match="seed 5 under PYTHONHASHSEED=1 exited with code 7: nothing"):
         run_twice(plan(5), [sys.executable, "-c", "import sys; sys.exit(7)"])
 
 
@@ -367,7 +367,7 @@ def test_the_command_ends_with_the_worst_verdict(capsys: pytest.CaptureFixture[s
         (["--seed", "1", "--twice", "--shrink"], "cannot be combined with --actions or --shrink"),
         (["--seed", "1", "--actions", "["], "--actions is not valid JSON"),
         (["--seed", "1", "--actions", "{}"], "--actions must be a list"),
-        (["--seed", "1", "--actions", '[["fly", [1]]]'], "its name one of"),
+        (["--seed", "1", "--actions", '[["fly", [1]]]'], "a name among"),
         (["--seed", "1", "--actions", '[["put", [1]]]'], "takes 5 numbers"),
         (["--seed", "1", "--steps", "8", "--profile", "calm", "--trace", "/nowhere/t"], "cannot write /nowhere/t"),
     ],
@@ -380,7 +380,7 @@ def test_bad_flags_are_one_sentence(arguments: list[str], sentence: str, capsys:
 
 
 def test_a_profile_that_is_none_is_one_sentence() -> None:
-    with pytest.raises(BadRun, match="there is no profile 'hail'; there are calm, network"):
+    with pytest.raises(BadRun, match="unknown profile 'hail': choose one of calm, network"):
         simulate(1, profile="hail")
 
 

@@ -285,7 +285,7 @@ def test_the_same_events_give_the_same_outputs() -> None:
 
 
 def test_foreign_events_are_a_bug_of_the_world(world: NodeWorld) -> None:
-    with pytest.raises(TypeError, match="takes no str"):
+    with pytest.raises(TypeError, match="does not take str"):
         Node(world.node.config, "b").step("hello", 0)  # type: ignore[arg-type]
 
 
