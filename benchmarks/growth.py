@@ -22,7 +22,7 @@ from benchmarks.step_rate import BARS, CLIENT, HASH, LAYOUT, NODE, Bench
 from pinfold.backends.lmdb import LmdbStore
 from pinfold.core import commands as c
 from pinfold.core import effects
-from pinfold.core.directory import Directory
+from pinfold.core.directory import Directory, ranking
 from pinfold.core.directory.policies import POLICIES
 from pinfold.core.directory.state import FORMAT, RECORD_TYPES, GroupRecord
 from pinfold.core.events import Tick
@@ -111,7 +111,8 @@ class Growing(Bench):
         """A cache that is about to be full takes new groups."""
         state = self.directory.state
         self.directory.config = evolve(self.directory.config, eviction=policy)
-        state.nodes[NODE].capacity = int(state.used[NODE] / 0.94) + BATCH
+        ranking.rebuild(state, self.directory.config)
+        state.nodes[NODE].capacity = state.used[NODE] * 1000 // self.directory.config.high + 2 * BATCH
         before = state.counters.get("evictions", 0)
         self.put_more(self.churn)
         assert state.counters["evictions"] > before

@@ -10,6 +10,7 @@ from __future__ import annotations
 from attrs import define
 
 from .ids import NO_COPY, Cause, CopyId, GroupId, HoldId, Key, MovePolicy, NodeName, Peer, SessionId, Tier, slots_of
+from .plain import added
 
 
 @define
@@ -63,6 +64,12 @@ class Create:
     pin: bool = True
     promise: str = ""
     avoid: NodeName = NodeName("")
+    wait: bool = added(False)
+    """The directory may evict for this group and delay its response until the space is free, instead of refusing `NoSpace`."""
+    host: str = added("")
+    """The writer's host, whose nodes placement prefers."""
+    beside: GroupId | None = added(None)
+    """A group whose node placement prefers, if the spec has no parent."""
 
 
 @define
@@ -88,6 +95,8 @@ class PinPrefix:
     request: str = ""
     near: NodeName = NodeName("")
     prefix: bool = True
+    chain: bool = added(False)
+    """As in `Locate`."""
 
 
 @define
@@ -281,6 +290,8 @@ class Locate:
     prefix: bool = True
     touch: bool = True
     near: NodeName = NodeName("")
+    chain: bool = added(False)
+    """The groups are one request's prefix chain, which the eviction policy and the usable hit rate count as such."""
 
 
 @define

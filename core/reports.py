@@ -49,6 +49,9 @@ class Register:
     """The incarnation of another boot that this one means to replace; 0: it knows of none (`NameTaken` tells)."""
     cluster: str = ""
     """The cluster whose mark its folders bear; "": nobody has told it yet (`OtherCluster` does)."""
+    copies_max: int = added(0)
+    """The most copies that the node takes; 0: any number."""
+    host: str = added("")
 
 
 @define

@@ -116,17 +116,20 @@ class EmbeddedCluster(VirtualTime):
     def start_node(self, name: str) -> None:
         """Start a node with empty volatile tiers."""
         boot = self.boots[name] = self.boots.get(name, 0) + 1
-        rooms = tuple(TierRoom(tier, slots) for tier, slots in self.config.tiers)
-        stores = tuple(spec.name for spec in self.config.directory.stores)
-        config = NodeConfig(
-            NodeName(name), Peer(f"node/{name}"), (DIRECTORY,), rooms, stores, group_slots=self.config.group_slots,
-            heartbeat_ms=self.config.heartbeat_ms, inventory_ms=self.config.inventory_ms,
-        )  # fmt: skip
-        node = Node(config, f"{name}-{boot}")
+        node = Node(self.node_config(name), f"{name}-{boot}")
         bytework = self._bytework(name)
         port = self.wire.port(f"node/{name}")
         self.members[f"node/{name}"] = member = Member(Driver(node, wire=port, bytework=bytework), port, node, bytework)
         self._step(member, Tick())
+
+    def node_config(self, name: str) -> NodeConfig:
+        """The configuration with which a node starts. Override it for nodes that differ."""
+        rooms = tuple(TierRoom(tier, slots) for tier, slots in self.config.tiers)
+        stores = tuple(spec.name for spec in self.config.directory.stores)
+        return NodeConfig(
+            NodeName(name), Peer(f"node/{name}"), (DIRECTORY,), rooms, stores, group_slots=self.config.group_slots,
+            heartbeat_ms=self.config.heartbeat_ms, inventory_ms=self.config.inventory_ms,
+        )  # fmt: skip
 
     def _bytework(self, name: str) -> InlineByteWork:
         if self._shared is None:

@@ -49,7 +49,7 @@ STORE = NodeName("s1")
 INDEXES = (
     "group_of", "copies_at", "used", "coming", "leaving", "children", "by_request", "by_block", "pinned", "referred", "holders",
     "held", "requested", "lost", "tokens", "named", "progress", "timed", "unsettled", "moves", "writes", "unfreed", "ending",
-    "holding",
+    "holding", "offloaded", "freeing", "last_used", "prioritized",
 )  # fmt: skip
 DOOR = ("Early", "WindowFull", "Overloaded", "SessionEnded")  # they leave the number unused; `BadRequest` may do either
 

@@ -211,7 +211,7 @@ def _body(cast: Cast, site: ActorSite, one: Instruction, group: int) -> c.Body:
     spec = cast.specs[group] if group >= 0 else None
     if verb == "create":
         assert spec is not None
-        return c.Create(spec, place, pin=one.flag != "unpinned")
+        return c.Create(spec, place, pin=one.flag != "unpinned", wait=one.flag == "wait")
     if verb in ("unpin", "unref"):
         held = held_of(site, group, pin=verb == "unpin")
         hold = held.hold if held is not None else HoldId(0, 0, 0)

@@ -212,6 +212,8 @@ def moves(cast: Cast, site: DirectorySite) -> Iterator[Move]:
         else:
             label, when = ("grace over", str(copy_id)), FREE
         yield _due(cast, site, label, when, partial(_copy_due, group, copy_id))
+    for session in state.deferred:
+        yield _due(cast, site, ("wait over", session), FREE, partial(_wait_due, session))
     if cast.stores:
         yield _due(cast, site, ("repair",), BEAT, _repair_due, "repair")
         yield _due(cast, site, ("scan",), BEAT, _scan_due, "scan")
@@ -232,6 +234,10 @@ def _due(
 
 def _session_due(session: SessionId, state: DirectoryState) -> None:
     state.session_due[session] = state.meta.clock_ms
+
+
+def _wait_due(session: SessionId, state: DirectoryState) -> None:
+    state.deferred[session] = evolve(state.deferred[session], due=state.meta.clock_ms)
 
 
 def _lease_due(node: NodeName, state: DirectoryState) -> None:

@@ -11,7 +11,6 @@ from ...core.directory import (
     Directory,
     adopting,
     capacity,
-    eviction,
     holds,
     housekeeping,
     indexes,
@@ -19,6 +18,7 @@ from ...core.directory import (
     membership,
     moving,
     pinning,
+    ranking,
     reconcile,
     restoring,
     rows,
@@ -193,7 +193,7 @@ def freeing_takes_no_room(p: Planting) -> None:
 
 def quotas_ignore_holds(p: Planting) -> None:
     p.says_yes(rows.unpinned)
-    p.function(eviction._may_go, lambda state, group, copies: True)
+    p.function(ranking.is_evictable, lambda state, group, copies: True)
 
 
 # ---- exactly once, durable, in order -------------------------------------------------------------------------

@@ -120,8 +120,8 @@ def shape_of(seed: int) -> Shape:
         work_ms=chance.pick((0, 3, 30)),
         wire=STORMS[chance.pick((0, 0, 0, 1, 1, 2))],
         through_codec=chance.below(16) == 0,
-        eviction=chance.pick(("lru", "lfu", "fifo", "ttl", "cost")),
-        placement=chance.pick(("round_robin", "least_loaded", "power_of_two", "locality", "least_loaded")),
+        eviction=chance.pick(("lru" if seed % 2 else "adaptive", "lfu", "fifo", "ttl", "cost")),
+        placement=chance.pick(("round_robin", "least_loaded", "power_of_two", "locality", "affinity")),
     )
 
 

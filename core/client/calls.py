@@ -69,6 +69,8 @@ class PutGroup:
     keep_pin: bool = False
     begun: Created | Joined | Exists | None = None
     """The result of `BeginGroup`, if `WriteBlocks` has already written the blocks and only sealing remains."""
+    beside: GroupId | None = None
+    """See `Create.beside`."""
 
 
 @define

@@ -60,7 +60,10 @@ def create(turn: Turn, record: CallRecord) -> None:
     assert isinstance(op, PutGroup | BeginGroup)
     record = turn.update(record, step="create", sleep_until=0, promise=turn.token() if isinstance(op, PutGroup) else "")
     write_ms = max(1, record.deadline - turn.now)
-    body = c.Create(op.spec, op.node, op.tier, op.request, write_ms, op.keep_pin, record.promise, record.avoid)
+    body = c.Create(
+        op.spec, op.node, op.tier, op.request, write_ms, op.keep_pin, record.promise, record.avoid,
+        wait=True, host=turn.config.host, beside=op.beside if isinstance(op, PutGroup) else None,
+    )  # fmt: skip
     submit(turn, record.call, "create", body)
 
 

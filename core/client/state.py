@@ -135,6 +135,8 @@ class ClientConfig:
     from `client.near` using cached routes, and `refuse` fails with `Degraded`."""
     wait_joined: bool = True
     """When another client is writing the same group, a put waits until it is readable. If false, it fails with `NotSealed`."""
+    host: str = ""
+    """A label of this host. New chains prefer nodes with the writer's label. Empty: derived from the kernel's boot ID."""
 
 
 @define

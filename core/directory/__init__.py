@@ -21,9 +21,11 @@ from ..effects import NOTHING, Ready, Reply
 from ..errors import Refusal, WorldError
 from ..events import DirectoryEvent, ForTenant, Tick
 from ..evolve import evolve
-from ..ids import HoldId, HoldKind, SessionId
+from ..ids import FREEING, CopyId, HoldId, HoldKind, NodeName, SessionId
 from . import (
+    admission,
     creating,
+    explaining,
     holds,
     housekeeping,
     indexes,
@@ -35,12 +37,13 @@ from . import (
     purging,
     queries,
     quotas,
+    ranking,
     reconcile,
     restoring,
     sessions,
+    usage,
 )
 from .state import OWN, DirectoryConfig, DirectoryState, Link, Mark, Meta
-from .table import READABLE
 from .turn import Turn
 
 SHARDS_MAX: Final = 4_096
@@ -73,6 +76,7 @@ class Directory:
         state = DirectoryState(meta)
         groups, copies, group_of, copies_at, used = state.groups, state.copies, state.group_of, state.copies_at, state.used
         restless = []
+        found: dict[NodeName, list[CopyId]] = {}
         for group_id, record in tables.get(effects.GROUPS, {}).items():
             group = groups[group_id] = record.group
             there = copies[group_id] = record.copies
@@ -80,16 +84,14 @@ class Directory:
             group.id = spec.group = group_id  # one object for all
             if spec.request or spec.block_ids:
                 indexes.index(state, group)
-            if spec.parent is not None:
-                indexes.count_child(state, group, group.state in READABLE)
+            if spec.parent is not None or spec.priority:
+                indexes.count_group(state, group, there, 1)
+            if record.used:
+                state.last_used[group_id] = record.used
             for copy in there:
                 copy_id, node = copy.id, copy.node
                 group_of[copy_id] = group_id
-                here = copies_at.get(node)
-                if here is None:
-                    copies_at[node] = {copy_id: group_id}
-                else:
-                    here[copy_id] = group_id
+                found.setdefault(node, []).append(copy_id)
                 used[node] = used.get(node, 0) + copy.slots
             if not indexes.is_at_rest(group, there):
                 restless.append(group_id)
@@ -104,9 +106,14 @@ class Directory:
         for hold in tables.get(effects.HOLDS, {}).values():
             holds.enter(state, hold)
         state.in_order = indexes.in_parts(sorted(groups))
-        state.listed = {place: indexes.in_parts(indexes.sorted_copies(here)) for place, here in copies_at.items()}
+        for place, here in found.items():
+            oldest_first = indexes.sorted_copies(here)
+            state.listed[place] = indexes.in_parts(oldest_first)
+            copies_at[place] = {copy_id: group_of[copy_id] for copy_id in oldest_first}
         for group_id in restless:
             indexes.settle(state, group_id)
+            for copy in [copy for copy in copies[group_id] if copy.role is FREEING]:
+                indexes.add(state.freeing, copy.node, copy.slots)
         state.nodes.update(tables.get(effects.NODES, {}))
         state.session_leases.update(tables.get(effects.SESSION_LEASES, {}))
         state.node_leases.update(tables.get(effects.NODE_LEASES, {}))
@@ -134,6 +141,8 @@ class Directory:
         capacities.update({store.name: store.capacity for store in self.config.stores})
         state.shrunk = {name: None for name, capacity in capacities.items() if state.used.get(name, 0) > capacity}
         quotas.count_all(state, self.config)
+        usage.recover(state)
+        ranking.rebuild(state, self.config)
         state.lapsing = membership.still_lapsing(state)
         state.released = holds.still_released(state)
         state.passes = purging.still_going(state)
@@ -180,6 +189,10 @@ class Directory:
         clock = meta.clock_ms + elapsed
         turn = Turn(state, self.config, clock, revision=meta.revision)
         handler(turn, event)
+        if state.deferred and type(event) in _MAY_RESUME:
+            _resume(turn)
+        if len(state.unranked) > ranking.UNRANKED_BATCHES * self.config.housekeeping_items:
+            ranking.refresh(turn)
         if state.awaited:
             queries.look(turn)
         if type(event) is Tick:
@@ -210,10 +223,26 @@ class Directory:
 # ---- commands ------------------------------------------------------------------------------------------------
 
 
-def _command(turn: Turn, command: Command) -> None:
+_MAY_RESUME: Final = (Tick, reports.Report, reports.Heartbeat)
+
+
+def _resume(turn: Turn) -> None:
+    """Apply the deferred commands whose wait is over, and those queued behind them."""
+    for waiting in admission.resumable(turn):
+        turn.tenant = waiting.tenant
+        for command in waiting.commands:
+            _command(turn, command, may_wait=command is not waiting.commands[0])
+    turn.tenant = ""
+
+
+def _command(turn: Turn, command: Command, *, may_wait: bool = True) -> None:
     """Exactly once, in order: see `sessions.py`. The answer is stored in the commit of the effect (ONCE-1)."""
     meta = turn.state.meta
     admitted = sessions.admit(turn, command)
+    is_next = admitted is None or (isinstance(admitted, Refusal) and admitted.reason == "Early")
+    if is_next and command.session in turn.state.deferred:
+        admission.enqueue(turn, command)
+        return
     if admitted is not None:
         if isinstance(admitted, Refusal):
             if admitted.check == "acknowledged":
@@ -222,7 +251,10 @@ def _command(turn: Turn, command: Command) -> None:
             admitted = Answered(meta.shard, meta.term, command.session, command.sequence, Refused(admitted, turn.revision))
         turn.reply.append(Reply(command.client, admitted))
         return
-    body = command.body
+    placed = admission.admit(turn, command) if may_wait else command
+    if placed is None:
+        return
+    body = placed.body
     first = HoldId(command.session, command.sequence, 0)
     answer: ItemAnswer | BatchAnswer
     if type(body) is Batch:
@@ -303,7 +335,7 @@ _HANDLERS: Final[dict[type, Callable[[Turn, Any], None]]] = {
     commands.Describe: _query(queries.describe),
     commands.ListGroups: _query(queries.list_groups),
     commands.Status: _query(queries.status),
-    commands.Explain: _query(lambda turn, event: queries.explain(turn, event, apply)),
+    commands.Explain: _query(lambda turn, event: explaining.explain(turn, event, apply)),
     commands.Await: queries.await_,
     reports.Register: membership.register,
     reports.Heartbeat: reconcile.heartbeat,

@@ -13,8 +13,7 @@ from ..errors import Refusal
 from ..evolve import evolve
 from ..ids import SLOT_BYTES, NodeName, Tier
 from ..reports import TierFill
-from . import policies, quotas
-from .policies import PlaceView
+from . import quotas
 from .state import DirectoryState, Node
 from .turn import Turn
 
@@ -85,33 +84,57 @@ def too_large(turn: Turn, slots: int, place: NodeName) -> Refusal | None:
     return Refusal("TooLarge", what, check="group_slots")
 
 
-def has_room(turn: Turn, place: NodeName, slots: int) -> bool:
+def limit_of(turn: Turn, place: NodeName, slots: int = 0) -> int:
+    """Slots that a node or store can really hold. A limit on the number of copies is converted at their mean size, or at `slots`
+    if that is larger."""
     state = turn.state
-    return state.used.get(place, 0) + withheld(state, place) + slots <= capacity_of(turn, place)
+    limit = max(0, capacity_of(turn, place) - withheld(state, place))
+    node, count = state.nodes.get(place), len(state.copies_at.get(place, ()))
+    most = turn.config.scan_objects_max if node is None else node.copies_max
+    if not most or 2 * count < most:
+        return limit
+    used = state.used[place]
+    return min(limit, used + (most - count) * max(slots, used // count))
 
 
-def choose(turn: Turn, slots: int, wish: NodeName, prefer: tuple[NodeName, ...], avoid: tuple[NodeName, ...] = ()) -> NodeName:
-    """The node for a new copy, "" when nobody has room. Changes nothing; round robin turns by `placed`."""
+def has_room(turn: Turn, place: NodeName, slots: int) -> bool:
+    return turn.state.used.get(place, 0) + slots <= limit_of(turn, place, slots)
+
+
+def shortage(turn: Turn, node: NodeName, slots: int) -> int:
+    """Slots that must still be evicted for `slots` more to fit, after the deferred commands."""
+    state = turn.state
+    taken = state.used.get(node, 0) + state.claimed.get(node, 0) - state.freeing.get(node, 0)
+    return taken + slots - limit_of(turn, node, slots)
+
+
+def above_watermark(turn: Turn, node: NodeName, slots: int) -> int:
+    """Slots by which `slots` more would exceed the high watermark, once all leaving copies are gone."""
+    state = turn.state
+    taken = state.used.get(node, 0) + state.claimed.get(node, 0) - state.leaving.get(node, 0)
+    return taken + slots - watermarks(turn, node)[0] * limit_of(turn, node, slots) // 1000
+
+
+SPILL_WATERMARKS: Final = (900, 850)
+"""A node that spills starts early, because a put evicts rather than wait for a shared store."""
+
+
+def watermarks(turn: Turn, place: NodeName) -> tuple[int, int]:
+    """High and low, in thousandths."""
+    config = turn.config
+    if overflows(turn, place):
+        return min(config.high, SPILL_WATERMARKS[0]), min(config.low, SPILL_WATERMARKS[1])
+    return config.high, config.low
+
+
+def overflows(turn: Turn, place: NodeName) -> bool:
+    """Is this a node whose victims move to a shared store?"""
     state, config = turn.state, turn.config
-    if wish and wish not in avoid and usable(turn, wish) and takes(state.nodes[wish], slots) and has_room(turn, wish, slots):
-        return wish
-    fit = []
-    for name, node in state.nodes.items():
-        if name not in avoid and usable(turn, name):
-            used = state.used.get(name, 0) + withheld(state, name)
-            if used + slots <= node.capacity and takes(node, slots):
-                fit.append((node, used))
-    if len(fit) <= 1:
-        return fit[0][0].name if fit else NodeName("")
-    views = [
-        PlaceView(
-            node.name, node.capacity, used, state.coming.get(node.name, 0), node.name in prefer,
-            full=used * 1000 >= config.low * node.capacity,
-        )
-        for node, used in fit
-    ]  # fmt: skip
-    found = policies.place(views, slots, policies.PLACEMENTS[config.placement], None, state.placed, prefer)
-    return found if found is not None else NodeName("")
+    return config.spill and place in state.nodes and any(is_store(turn, store) for store in state.nodes[place].stores)
+
+
+def stores_with_room(turn: Turn, node: Node, slots: int) -> list[NodeName]:
+    return [store.name for store in turn.config.stores if store.name in node.stores and has_room(turn, store.name, slots)]
 
 
 def everywhere(turn: Turn, slots: int, wish: NodeName) -> tuple[NodeName, ...]:

@@ -8,11 +8,11 @@ from ..answers import Created, Exists, ItemAnswer, Joined
 from ..commands import Create, Spec
 from ..errors import Refusal
 from ..evolve import evolve
-from ..ids import INCOMING, WRITING, CopyId, GroupId, HoldId, HoldKind, NodeName, Peer, Reason, SessionId, group_id, shard_of
-from . import capacity, holds, moving, pinning, purging, queries
+from ..ids import INCOMING, WRITING, CopyId, HoldId, HoldKind, NodeName, Peer, Reason, SessionId, group_id, shard_of
+from . import capacity, holds, moving, pinning, placement, purging, queries, usage
 from .indexes import enter_order, index, unindex
-from .ledger import NO_COPIES, copy_in, happen, read_off, why_not
-from .rows import NOWHERE, Known, is_readable
+from .ledger import copy_in, happen, read_off, why_not
+from .rows import NOWHERE, Known
 from .state import Copy, DirectoryConfig, Group
 from .table import On
 from .turn import Turn
@@ -24,27 +24,14 @@ HOLDKIND_PIN = HoldKind.PIN
 def create(turn: Turn, session: SessionId, hold: HoldId, body: Create) -> ItemAnswer | Refusal:
     """Become the writer; or join the writer there is; or pin what exists. The law says which."""
     spec = body.spec
-    refusal = check_spec(turn.config, spec) or (holds.full(turn, session) if body.pin else None)
+    refusal = check(turn, session, body)
     if refusal is not None:
         return refusal
-    if turn.tenant not in ("", spec.key.tenant):
-        return Refusal("Forbidden", f"the caller's key is for tenant {turn.tenant!r}", check="own_tenant")
-    if purging.is_closed(turn.state, spec.key):
-        return Refusal("Leaving", "there is a purge", check="purged", retry_after_ms=turn.config.retry_after_ms)
-    if body.node and body.node not in turn.state.nodes:
-        return Refusal("UnknownNode", f"{body.node!r}", check="known_node")
-    group = turn.state.groups.get(spec.group)
-    if group is None:
-        meta = turn.state.meta
-        if shard_of(spec.group, meta.shards) != meta.shard:
-            return Refusal("WrongShard", f"the group is of shard {shard_of(spec.group, meta.shards)}", check="own_shard")
-        if capacity.is_crowded(turn):
-            return Refusal("TooManyRecords", f"{turn.config.groups_max} groups", check="groups_max")
-        group = Group(spec.group, spec)
-    elif (group.spec.key, group.spec.sizes, group.spec.checksum) != (spec.key, spec.sizes, spec.checksum):
-        return Refusal("LayoutMismatch", check="same_key", row=f"{group.state.name}/CREATE")
+    if spec.parent is not None and _closes_a_cycle(turn, spec):
+        spec = evolve(spec, parent=None)
+        body = evolve(body, spec=spec)
+    group = turn.state.groups.get(spec.group) or Group(spec.group, spec)
     known = Known(turn.revision + 1, turn.now, writer=session)
-    refusal = None
     if group.created:
         known = read_off(turn, group, NOWHERE, writer=session)
         refusal = why_not(turn, group, ON_CREATE, NOWHERE, known)
@@ -67,6 +54,45 @@ def create(turn: Turn, session: SessionId, hold: HoldId, body: Create) -> ItemAn
         if copy is not None and copy.node == body.avoid:
             moving.end_incoming(turn, group, copy.id, Reason.CANCELLED)
     return Joined(group.id, group.target, turn.revision)
+
+
+def check(turn: Turn, session: SessionId, body: Create) -> Refusal | None:
+    """The refusals that do not depend on space or on the group's state."""
+    spec = body.spec
+    refusal = check_spec(turn.config, spec) or (holds.full(turn, session) if body.pin else None)
+    if refusal is not None:
+        return refusal
+    if turn.tenant not in ("", spec.key.tenant):
+        return Refusal("Forbidden", f"the caller's key is for tenant {turn.tenant!r}", check="own_tenant")
+    if purging.is_closed(turn.state, spec.key):
+        return Refusal("Leaving", "there is a purge", check="purged", retry_after_ms=turn.config.retry_after_ms)
+    if body.node and body.node not in turn.state.nodes:
+        return Refusal("UnknownNode", f"{body.node!r}", check="known_node")
+    group = turn.state.groups.get(spec.group)
+    if group is None:
+        meta = turn.state.meta
+        if shard_of(spec.group, meta.shards) != meta.shard:
+            return Refusal("WrongShard", f"the group is of shard {shard_of(spec.group, meta.shards)}", check="own_shard")
+        if capacity.is_crowded(turn):
+            return Refusal("TooManyRecords", f"{turn.config.groups_max} groups", check="groups_max")
+    elif (group.spec.key, group.spec.sizes, group.spec.checksum) != (spec.key, spec.sizes, spec.checksum):
+        return Refusal("LayoutMismatch", check="same_key", row=f"{group.state.name}/CREATE")
+    return None
+
+
+def would_write(turn: Turn, session: SessionId, group: Group) -> bool:
+    """Would a `Create` of this known group start a new write?"""
+    return why_not(turn, group, ON_CREATE, NOWHERE, read_off(turn, group, NOWHERE, writer=session)) is None
+
+
+def _closes_a_cycle(turn: Turn, spec: Spec) -> bool:
+    """Would the group be its own ancestor? A cycle has no tail, so it would be evicted last for ever."""
+    state, ancestor = turn.state, spec.parent
+    for _ in range(turn.config.locate_groups_max if spec.group in state.children else 0):
+        if ancestor is None or ancestor == spec.group or ancestor not in state.groups:
+            break
+        ancestor = state.groups[ancestor].spec.parent
+    return ancestor == spec.group
 
 
 def _promise(turn: Turn, session: SessionId, body: Create, copy: CopyId, due: int) -> None:
@@ -102,8 +128,7 @@ def _reserve(turn: Turn, session: SessionId, hold: HoldId, body: Create, group: 
     """Only room can refuse any more."""
     state, config, spec = turn.state, turn.config, body.spec
     slots = spec.slots
-    prefer = _where(turn, spec.parent) if spec.parent is not None else ()
-    place = capacity.choose(turn, slots, body.node, prefer, (body.avoid,)) or capacity.choose(turn, slots, body.node, prefer)
+    place = _choose(turn, body, slots)
     refusal = capacity.over_quota(turn, spec) if place else None
     if refusal is not None:
         return refusal
@@ -118,10 +143,15 @@ def _reserve(turn: Turn, session: SessionId, hold: HoldId, body: Create, group: 
     if refusal is not None:
         where = capacity.everywhere(turn, slots, body.node)
         return capacity.too_large(turn, slots, NodeName("")) or capacity.wanted(turn, refusal, slots, where)
-    state.placed += 1
+    state.last_placed = place
+    if spec.ttl_ms > 0:
+        turn.wake(turn.now + spec.ttl_ms)
+    if spec.parent is not None and len(state.copies.get(spec.parent, ())) == 1 and placement.is_common_head(state, spec.parent):
+        state.common_heads[spec.parent] = None
+        turn.wake(turn.now)
     if body.pin:
         holds.take(turn, hold, HOLDKIND_PIN, group.id, copy.id, body.request)
-    pinning.touch(turn, group.id)
+    usage.stored(turn, group.id)
     _promise(turn, session, body, copy.id, copy.due)
     address = node.address if node is not None else Peer("")
     return Created(group.id, copy.id, place, address, hold if body.pin else None, turn.revision, turn.revision)
@@ -140,6 +170,8 @@ def begin(turn: Turn, group: Group, spec: Spec, on: On, copy: Copy, known: Known
     return refusal
 
 
-def _where(turn: Turn, group: GroupId) -> tuple[NodeName, ...]:
-    """Nodes that have the parent, for placement by locality."""
-    return tuple(copy.node for copy in turn.state.copies.get(group, NO_COPIES) if is_readable(copy))
+def _choose(turn: Turn, body: Create, slots: int) -> NodeName:
+    """A node that has space now; the one to avoid only if no other has."""
+    home = placement.NONE if body.node else placement.home_of(turn, body.spec.parent or body.beside)
+    found = placement.choose(turn, slots, wish=body.node, home=home, host=body.host, avoid=(body.avoid,))
+    return found or placement.choose(turn, slots, wish=body.node)

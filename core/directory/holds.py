@@ -62,10 +62,10 @@ def uncount(turn: Turn, hold: Hold, places: Sequence[CopyId | GroupId]) -> None:
             holders[place].pop(holder, None)
             continue
         del counts[place], holders[place]
-        if unsettled:
-            group: Any = state.group_of.get(place, place)  # type: ignore[arg-type]
-            if group in unsettled:
-                note(turn, group)
+        group: Any = state.group_of.get(place, place)  # type: ignore[arg-type]
+        state.unranked[group] = None
+        if group in unsettled:
+            note(turn, group)
     if len(counts) < before:
         state.in_vain.clear()
         if state.short_of_room:

@@ -8,13 +8,12 @@ from __future__ import annotations
 
 from itertools import chain, islice
 
-from ..ids import Cause, CopyId, GroupId, NodeName, Reason, Role, State
-from . import capacity, eviction, holds, ledger, membership, moving, purging, queries, reconcile, sessions
+from ..ids import CopyId, GroupId, Reason, Role, State
+from . import draining, eviction, heads, holds, ledger, membership, moving, purging, queries, ranking, reconcile, sessions, usage
 from .indexes import stays
 from .ledger import copy_in, happen, read_off
-from .rows import NOWHERE, is_readable
-from .state import OWN, DirectoryConfig, DirectoryState, Group, Node
-from .table import MOVING, On
+from .state import OWN
+from .table import On
 from .turn import Turn
 
 RETIRING = Role.RETIRING
@@ -27,6 +26,7 @@ def tick(turn: Turn) -> None:
     if repairs:
         state.repair_at = now + turn.config.repair_ms
         state.in_vain.clear()  # time alone may have helped: a move that came too soon
+        state.slow_to_free.clear()
     for session in [number for number, due in state.session_due.items() if due <= now]:
         left = sessions.end_session(turn, session)
         if left:
@@ -44,7 +44,9 @@ def tick(turn: Turn) -> None:
     _ending(turn)
     eviction.make_room(turn)
     for node in [node for node in state.nodes.values() if node.draining]:
-        _drain(turn, node)
+        draining.drain(turn, node)
+    heads.replicate(turn)
+    usage.save(turn)
     if repairs:
         _stores(turn)
         _cut_off(turn)
@@ -91,59 +93,6 @@ def _ending(turn: Turn) -> None:
             ledger.forget(turn, group)
         elif moving.evict(turn, group, Reason.EVICTED) is None:
             turn.count("evictions_asked")
-
-
-# ---- draining ------------------------------------------------------------------------------------------------
-
-
-def _drain(turn: Turn, node: Node) -> None:
-    """Move what is authoritative at a draining node, let its replicas go; a bounded number of moves at once (rule 14).
-
-    A Tick looks at some copies, which then go to the back; the next one goes on at once, until all were looked at in vain.
-    """
-    state, config = turn.state, turn.config
-    if not is_draining_on(state, config, node):
-        return
-    here = state.copies_at[node.name]
-    some = list(islice(here.items(), config.housekeeping_items))
-    state.in_vain[node.name] = state.in_vain.get(node.name, 0) + len(some)
-    for copy_id, group_id in some:
-        group, copies = state.groups[group_id], state.copies[group_id]
-        copy = copy_in(copies, copy_id)
-        if copy is None:
-            continue
-        here[copy_id] = here.pop(copy_id)
-        if copy.role is Role.REPLICA and not copy.absent:
-            # The last one that can be read serves until its owner is back, or it is the owner.
-            if any(is_readable(other) for other in copies if other is not copy):
-                happen(turn, group, On.DROP_REPLICA, copy, read_off(turn, group, copy))
-        elif copy.role is Role.AUTHORITATIVE and not copy.absent and group.state not in MOVING:
-            if len(state.moves.get(node.name, ())) < config.drain_moves_max:
-                _drain_one(turn, group, node)
-
-
-def is_draining_on(state: DirectoryState, config: DirectoryConfig, node: Node) -> bool:
-    """Is there more to begin now: moves to spare, and copies that were not looked at since something last changed?"""
-    there = len(state.copies_at.get(node.name, ())) if node.draining and node.alive else 0
-    return state.in_vain.get(node.name, 0) < there and len(state.moves.get(node.name, ())) < config.drain_moves_max
-
-
-def _drain_one(turn: Turn, group: Group, node: Node) -> None:
-    """To another node, else to a store, else evict what nothing holds."""
-    slots = group.spec.slots
-    target = capacity.choose(turn, slots, NodeName(""), (), (node.name,))
-    targets = [target] if target else []
-    targets += [
-        store.name for store in turn.config.stores if store.name in node.stores and capacity.has_room(turn, store.name, slots)
-    ]
-    for name in targets:
-        refusal = moving.begin(turn, group, name, cause=Cause.DRAIN, allow_pinned=True)
-        if refusal is None or refusal.reason == "MoveTooSoon":
-            return
-    if not targets and moving.evict(turn, group, Reason.DRAINED) is None:
-        turn.count("evictions")
-    elif not targets and not group.leaving:
-        happen(turn, group, On.LEAVE, NOWHERE, read_off(turn, group, NOWHERE))
 
 
 # ---- remote stores -------------------------------------------------------------------------------------------
@@ -207,15 +156,20 @@ def next_due(turn: Turn) -> int:
     state, now = turn.state, turn.now
     due = [*state.session_due.values(), *state.node_due.values(), *state.timed]
     due += [waiter.due for waiter in state.waiters.values()]
+    due += [waiting.due for waiting in state.deferred.values()]
+    if (expiring := ranking.lowest(turn, ranking.EXPIRY)) is not None:
+        due.append(expiring[0])
+    if state.common_heads or state.unsaved:
+        due.append(now + turn.config.retry_after_ms)
     if state.passes:
         due.append(now if any(after for after, _ in state.passes.values()) else state.repair_at)
     if state.ending or state.crowding or any(state.easing.values()) or state.released or state.lapsing or state.comparing:
         due.append(now)
     if state.short_of_room:
         due.append(now + turn.config.repair_ms)  # as a rule an event wakes us before: a hold that ends, a copy that has gone
-    draining = [node for node in state.nodes.values() if node.draining]
-    if any(is_draining_on(state, turn.config, node) for node in draining):
+    drained = [node for node in state.nodes.values() if node.draining]
+    if any(draining.has_work(state, turn.config, node) for node in drained):
         due.append(now)
-    if turn.config.stores or any(state.copies_at.get(node.name) for node in draining):
+    if turn.config.stores or any(state.copies_at.get(node.name) for node in drained):
         due.append(state.repair_at)
     return min(due, default=now + turn.config.repair_ms)

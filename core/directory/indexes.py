@@ -16,6 +16,7 @@ from ..answers import Route
 from ..ids import (
     AUTHORITATIVE,
     EVICTED,
+    EVICTING,
     FREEING,
     INCOMING,
     LOCAL,
@@ -31,7 +32,7 @@ from ..ids import (
     SessionId,
 )
 from .rows import NOWHERE, can_be_heir, is_readable
-from .state import Copy, DirectoryState, Group, Unsettled
+from .state import Copy, DirectoryState, Group, Rank, Unsettled
 from .table import READABLE
 from .turn import Turn
 
@@ -86,10 +87,26 @@ def unindex(state: DirectoryState, g: Group) -> None:
             del state.by_block[block]
 
 
-def count_child(state: DirectoryState, g: Group, more: int) -> None:
-    """`g` has become readable (1), or is so no more (-1): eviction spares its parent meanwhile."""
-    if g.spec.parent is not None and more:
-        add(state.children, g.spec.parent, more)
+def count_group(state: DirectoryState, g: Group, copies: tuple[Copy, ...], more: int) -> None:
+    """Add a record to the counts that the eviction order depends on (1), or remove it (-1)."""
+    if g.state is EVICTING or g.state is EVICTED:
+        return
+    parent = g.spec.parent
+    if g.spec.priority:
+        add(state.prioritized, g.spec.key.tenant, more)
+    if parent is not None:
+        add(state.children, parent, more)
+        if is_offloaded(g, copies):
+            add(state.offloaded, parent, more)
+        state.unranked[parent] = None
+
+
+def is_offloaded(g: Group, copies: tuple[Copy, ...]) -> bool:
+    """Is a group in a store, moving to one, or on an unreachable node? Then it does not keep its parent on a node."""
+    for copy in copies:  # noqa: SIM110  a generator costs twice as much, on every change of a record
+        if (copy.store or copy.absent) and (copy.role is AUTHORITATIVE or copy.id == g.target):
+            return True
+    return False
 
 
 # ---- ids in order --------------------------------------------------------------------------------------------
@@ -99,7 +116,7 @@ PART: Final = 512
 _first: Final = itemgetter(0)
 
 
-Id = TypeVar("Id", CopyId, GroupId)
+Id = TypeVar("Id", CopyId, GroupId, Rank)
 
 
 def in_parts(ids: list[Id]) -> list[list[Id]]:

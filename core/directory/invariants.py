@@ -14,11 +14,12 @@ from typing import Any, Final
 
 from ..answers import Refused
 from ..errors import DOOR, InvariantViolation
-from ..ids import NO_COPY, CopyId, GroupId, Reason, Role, State
+from ..ids import FREEING, NO_COPY, CopyId, GroupId, Reason, Role, State
 from .holds import parts_of
-from .indexes import left_to_do, route
+from .indexes import is_offloaded, left_to_do, route
 from .ledger import NO_COPIES, authority_of, copy_in
 from .quotas import counts, quota_of
+from .ranking import ranks_of
 from .rows import Known, can_be_heir, is_readable
 from .state import OWN, Copy, DirectoryConfig, DirectoryState, Group, Lease
 from .table import MOVING, READABLE, On, find
@@ -213,7 +214,8 @@ def indexes_agree(state: DirectoryState, config: DirectoryConfig) -> None:
             unsettled[group_id] = left
         elif len(copies) == 1 and _may_be_pinned(g, copies[0]):
             routes[group_id] = route(state, g, copies[0])
-    children = Counter([g.spec.parent for g in state.groups.values() if g.spec.parent is not None and g.state in READABLE])
+    linked = [g for g in state.groups.values() if g.spec.parent is not None and counts(g)]
+    freeing = [(c.node, c.slots) for copies in state.copies.values() for c in copies if c.role is FREEING]
     requests = {(g.spec.request, g.id) for g in state.groups.values() if g.spec.request}
     blocks = {(block, g.id) for g in state.groups.values() for block in g.spec.block_ids}
     has_quotas = config.quotas and state.last_now is not None
@@ -221,7 +223,10 @@ def indexes_agree(state: DirectoryState, config: DirectoryConfig) -> None:
     pairs = {
         "group_of": (group_of, state.group_of),
         "copies_at": (at, state.copies_at),
-        "children": (children, state.children),
+        "children": (Counter([g.spec.parent for g in linked]), state.children),
+        "offloaded": (Counter([g.spec.parent for g in linked if is_offloaded(g, state.copies[g.id])]), state.offloaded),
+        "freeing": (_sums(freeing), state.freeing),
+        "claimed": (_sums([claim for waiting in state.deferred.values() for claim in waiting.claims]), state.claimed),
         "in_order": (sorted(state.groups), [group for part in state.in_order for group in part]),
         "listed": (
             {place: sorted(there) for place, there in at.items()},
@@ -236,7 +241,6 @@ def indexes_agree(state: DirectoryState, config: DirectoryConfig) -> None:
         "ending": ({g for g, left in unsettled.items() if left.ends}, set(state.ending)),
         "coming": (Counter([place for left in unsettled.values() for place in left.coming]), state.coming),
         "leaving": (_sums([one for left in unsettled.values() for one in left.leaving]), state.leaving),
-        "queues": ({(g.spec.key.tenant, g.id) for g in limited}, _pairs(state.queues)),
         "taken": (_sums([(g.spec.key.tenant, g.spec.slots) for g in limited]), state.taken),
         "by_request": (requests, _pairs(state.by_request)),
         "by_block": (blocks, _pairs(state.by_block)),
@@ -252,6 +256,22 @@ def indexes_agree(state: DirectoryState, config: DirectoryConfig) -> None:
     for name, remembered, known in soft:
         if any(key not in known for key in remembered):
             _fail("DUR-1", f"{name} remembers what is in no record", state)
+    if state.last_now is not None:
+        _order_agrees(state, config)
+
+
+def _order_agrees(state: DirectoryState, config: DirectoryConfig) -> None:
+    """The eviction order follows from records, holds and statistics. A tenant's own index starts with its first priority."""
+    entries: dict[Any, list[Any]] = {}
+    for scope, rank in chain.from_iterable(state.ranks.values()):
+        entries.setdefault(scope, []).append(rank)
+    kept = {scope: (list(chain.from_iterable(parts)), state.evictable[scope]) for scope, parts in state.order.items()}
+    if kept != {scope: (sorted(ranks), sum([rank[-2] for rank in ranks])) for scope, ranks in entries.items()}:
+        _fail("DUR-1", "index order differs from the ranks", state)
+    for g in [g for g in state.groups.values() if g.id not in state.unranked]:
+        for scope, _ in set(ranks_of(state, config, g)).symmetric_difference(state.ranks.get(g.id, ())):
+            if isinstance(scope, str) or not scope or quota_of(config, scope[1]):
+                _fail("DUR-1", "index ranks differs from the records", state, g.id)
 
 
 def _may_be_pinned(g: Group, c: Copy) -> bool:
@@ -264,7 +284,7 @@ def _pairs(table: Mapping[Any, Collection[Any]]) -> set[tuple[Any, Any]]:
     return {(key, item) for key, items in table.items() for item in items}
 
 
-def _sums(slots: list[tuple[str, int]]) -> Counter[str]:
+def _sums(slots: Collection[tuple[str, int]]) -> Counter[str]:
     total: Counter[str] = Counter()
     for place, more in slots:
         total[place] += more

@@ -23,9 +23,9 @@ from ..ids import (
     Peer,
     why_unreadable,
 )
-from . import quotas, table
+from . import capacity, quotas, table
 from .holds import lose
-from .indexes import add, count_child, enter_order, enter_route, leave_order, note, unindex
+from .indexes import add, count_group, enter_order, enter_route, leave_order, note, unindex
 from .rows import NOWHERE, Known, can_be_heir, is_readable
 from .state import Copy, DirectoryState, Group, GroupRecord, ScanNote
 from .table import READABLE, On, Row
@@ -193,11 +193,13 @@ def _swap(turn: Turn, before: tuple[Copy, ...], after: Group, listed: tuple[Copy
     state = turn.state
     group = after.id
     was = state.groups.get(group)
-    if after.spec.parent is not None:
-        count_child(state, after, (after.state in READABLE) - (was is not None and was.state in READABLE))
+    if was is not None:
+        count_group(state, was, before, -1)
+    count_group(state, after, listed, 1)
+    state.unranked[group] = None
     state.groups[group] = after
     state.copies[group] = listed
-    turn.persist.append((effects.GROUPS, group, GroupRecord(after, listed)))
+    turn.persist.append((effects.GROUPS, group, GroupRecord(after, listed, state.last_used.get(group, 0))))
     turn.touched[group] = None
     if listed is not before:
         _follow(turn, after, before, listed)
@@ -234,9 +236,8 @@ def _enter(turn: Turn, g: Group, copy: Copy) -> None:
     state.group_of[copy_id] = g.id
     state.copies_at.setdefault(place, {})[copy_id] = g.id
     enter_order(state.listed.setdefault(place, []), copy_id)
-    state.used[place] = used = state.used.get(place, 0) + copy.slots
-    node = state.nodes.get(place)
-    if node is None or used * 1000 > turn.config.high * node.capacity:
+    state.used[place] = state.used.get(place, 0) + copy.slots
+    if state.alarm_at > turn.now and (copy.store or capacity.above_watermark(turn, place, 0) > 0):
         turn.wake(turn.now)
     if copy.role is INCOMING:
         order_making(turn, g, copy)
@@ -251,6 +252,7 @@ def _changed(turn: Turn, was: Copy, copy: Copy) -> None:
             raise InvariantViolation("USE-1", f"{copy.id} would be freed under {', '.join(map(str, turn.holds_on(copy.id)))}")
         for hold in turn.holds_on(copy.id):
             lose(turn, hold)
+        add(state.freeing, copy.node, copy.slots)
         order_freeing(turn, copy)
 
 
@@ -268,6 +270,9 @@ def _left(turn: Turn, copy: Copy) -> None:
         del state.copies_at[copy.node], state.listed[copy.node]
         turn.emptied.append(copy.node)
     add(state.used, copy.node, -copy.slots)
+    if copy.role is FREEING:
+        add(state.freeing, copy.node, -copy.slots)
+        state.slow_to_free.pop(copy.node, None)
 
 
 def forget(turn: Turn, g: Group) -> Refusal | None:
@@ -279,7 +284,8 @@ def forget(turn: Turn, g: Group) -> Refusal | None:
     turn.next_revision()
     del state.groups[g.id]
     state.copies.pop(g.id, None)
-    state.access.pop(g.id, None)
+    for soft in (state.access, state.unsaved, state.last_used, state.common_heads):
+        soft.pop(g.id, None)
     unindex(state, g)
     leave_order(state.in_order, g.id)
     note(turn, g.id)

@@ -34,7 +34,8 @@ def register(turn: Turn, event: Register) -> None:
     if (
         not event.node
         or len(event.node.encode("utf-8", "surrogatepass")) > config.name_chars_max
-        or not capacity.is_count(event.capacity, event.group_slots)
+        or not capacity.is_count(event.capacity, event.group_slots, event.copies_max)
+        or len(event.host) > config.name_chars_max
         or not capacity.are_fills(event.tiers)
         or any(s.name == event.node for s in config.stores)
     ):
@@ -58,6 +59,7 @@ def register(turn: Turn, event: Register) -> None:
     draining = known is not None and known.draining
     record = Node(
         event.node, event.address, event.boot, incarnation, event.capacity, event.stores, True, draining, event.group_slots,
+        event.copies_max, event.host,
     )  # fmt: skip
     state.nodes[event.node] = record
     state.links[event.node] = Link(0, turn.now, False, event.tiers)

@@ -173,7 +173,12 @@ def drop_replica(turn: Turn, body: DropReplica) -> ItemAnswer | Refusal:
 def done(turn: Turn, group: Group, copy: Copy, manifest: bytes) -> Refusal | None:
     """A worker's CopyDone. For the live move's target this is the commit point: only copy id and manifest must match (rule 4)."""
     moving = group.state in MOVING and copy.id == group.target
-    refusal = happen(turn, group, On.COPY_DONE, copy, read_off(turn, group, copy, manifest=manifest))
+    known = read_off(turn, group, copy, manifest=manifest)
+    if moving and group.cause is Cause.PRESSURE:
+        known.grace_due = min(known.grace_due, turn.now + 1)  # the source's space is the purpose of a spill
+    refusal = happen(turn, group, On.COPY_DONE, copy, known)
+    if refusal is None and moving and group.cause is Cause.DRAIN:
+        turn.wake(turn.now)
     if refusal is None and moving:
         turn.count("moves_committed")
     if refusal is not None and refusal.reason == "ManifestMismatch":

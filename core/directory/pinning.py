@@ -8,42 +8,20 @@ from ..answers import ItemAnswer, Pinned, PrefixPinned, Referred, Route
 from ..commands import Pin, PinPrefix, Ref
 from ..errors import Refusal
 from ..ids import AUTHORITATIVE, NO_COPY, CopyId, GroupId, HoldId, HoldKind, MovePolicy, NodeName, Reason, SessionId, State
-from . import holds, indexes, quotas
+from . import holds, indexes
 from .ledger import NO_COPIES, copy_in, read_off, why_not
 from .moving import end_incoming
 from .rows import NOWHERE, Known, is_readable
-from .state import UNUSED, Copy, Group
+from .state import Copy, Group
 from .table import MOVING, On
 from .turn import Turn
+from .usage import touch as touch
+from .usage import use_chain
 
 HOLDKIND_PIN = HoldKind.PIN
 ON_PIN = On.PIN
 CAN_BE_READ: Final = Known(0, readable=1)
 """All that the law asks about a pin on a readable copy, besides the record."""
-
-
-def touch(turn: Turn, *groups: GroupId, times: int = 1) -> None:
-    """Note a use: each copy goes to the back of its place's order, which eviction takes from the front. `fifo` minds no use."""
-    state, now = turn.state, turn.now
-    access, routes, copies_at, lapsing = state.access, state.routes, state.copies_at, state.lapsing
-    ordered, queues = turn.config.eviction != "fifo", state.queues
-    number = state.touches
-    for group in groups:
-        number += 1
-        access[group] = (number, now, access.get(group, UNUSED)[2] + times)
-        if not ordered:
-            continue
-        if queues:
-            quotas.touch(state, group)
-        at_rest = routes.get(group)
-        if at_rest is None:
-            for copy in state.copies[group]:
-                if copy.node not in lapsing:
-                    copies_at[copy.node][copy.id] = copies_at[copy.node].pop(copy.id)
-        elif at_rest.node not in lapsing:
-            here, copy_id = copies_at[at_rest.node], at_rest.copy
-            here[copy_id] = here.pop(copy_id)
-    state.touches = number
 
 
 def route(turn: Turn, group: Group, copy: Copy) -> Route:
@@ -143,8 +121,16 @@ def pin_prefix(turn: Turn, session: SessionId, first: HoldId, body: PinPrefix) -
     if routes:
         turn.next_revision(len(routes))
         holds.take_run(turn, first, tuple([found.copy for found in routes]), body.request)
-        touch(turn, *[found.group for found in routes])
+    note_lookup(turn, body.groups, routes, chain=body.chain)
     return PrefixPinned(tuple(routes), first, turn.revision, tuple(others))
+
+
+def note_lookup(turn: Turn, groups: tuple[GroupId, ...], routes: list[Route], *, chain: bool) -> None:
+    """Record the use of what a lookup of `groups` has found."""
+    if chain:
+        use_chain(turn, groups, next((at for at, found in enumerate(routes) if found.group != groups[at]), len(routes)))
+    else:
+        touch(turn, *[found.group for found in routes])
 
 
 def _route_to(turn: Turn, group_id: GroupId, near: NodeName) -> Route | str:

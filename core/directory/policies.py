@@ -35,6 +35,8 @@ class Candidate:
     locality: int = 0
     children: int = 0
     parent: GroupId | None = None
+    value: int = 0
+    """The logical time of the last use, plus the bonus that `reuse.py` has learned for the group's class."""
 
 
 @define
@@ -58,8 +60,18 @@ Score = tuple[int, ...]
 """Smaller goes first. All scores of one policy have the same length."""
 
 Policy = Callable[[Candidate, int, Weights], Score]
-"""`(candidate, now_ms, weights) -> Score`; looks at nothing else. It is asked about a few hundred groups of a place, the longest
-unused ones, not about all."""
+"""`(candidate, now_ms, weights) -> Score`, a pure function. The built-in policies rank all groups; a user's own policy chooses
+among the 256 least recently used of a node or store."""
+
+
+ADAPTIVE: Final = "adaptive"
+END_OF_TIME: Final = 2**50
+"""The `now_ms` of scores that are computed once and kept in an index."""
+
+
+def adaptive(candidate: Candidate, now_ms: int, weights: Weights) -> Score:
+    """The lowest learned value first, the least recently used among equals."""
+    return (candidate.value, candidate.last_touch)
 
 
 def lru(candidate: Candidate, now_ms: int, weights: Weights) -> Score:
@@ -105,7 +117,7 @@ def eviction_score(candidate: Candidate, now_ms: int, weights: Weights) -> int:
     )
 
 
-POLICIES: Final[dict[str, Policy]] = {"lru": lru, "lfu": lfu, "fifo": fifo, "ttl": ttl, "cost": cost}
+POLICIES: Final[dict[str, Policy]] = {ADAPTIVE: adaptive, "lru": lru, "lfu": lfu, "fifo": fifo, "ttl": ttl, "cost": cost}
 """The policies by the names that configuration uses. One of your own joins them before the directory is configured:
 `POLICIES["mine"] = mine`."""
 
@@ -194,6 +206,8 @@ class PlaceView:
     ready: bool = True
     draining: bool = False
     full: bool = False
+    victim: int = 0
+    """Of a full node: the `Candidate.value` of the group that it would evict next."""
 
     @property
     def fill(self) -> int:
@@ -258,7 +272,14 @@ def locality(views: list[PlaceView], number: int, prefer: Sequence[NodeName]) ->
     return min(_in_turn(views, number), key=lambda view: (-view.locality, *_load(view)))
 
 
+def affinity(views: list[PlaceView], number: int, prefer: Sequence[NodeName]) -> PlaceView:
+    """The least loaded node with free space, else the one with the coldest victim. `placement.py` adds chains and hosts."""
+    return min(_in_turn(views, number), key=lambda view: (view.full, view.victim if view.full else 0, _load(view)))
+
+
+AFFINITY: Final = "affinity"
 PLACEMENTS: Final[dict[str, Placement]] = {
+    AFFINITY: affinity,
     "round_robin": round_robin,
     "least_loaded": least_loaded,
     "power_of_two": power_of_two,

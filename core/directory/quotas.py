@@ -1,15 +1,15 @@
 """Quotas: the most room that the groups of one tenant may have together.
 
 A group counts once, however many copies it has, from its `Create` until it is evicted. A tenant near its quota makes room among
-its own groups, the longest unused first (`eviction.make_room_of`), and nobody else loses any for it.
+its own groups, the least valuable first (`eviction.free_quota`), and nobody else loses any for it.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-from ..ids import EVICTED, EVICTING, GroupId
-from .indexes import add, drop_from, put_in
+from ..ids import EVICTED, EVICTING
+from .indexes import add
 from .state import DirectoryConfig, DirectoryState, Group
 from .turn import Turn
 
@@ -40,7 +40,7 @@ def counts(group: Group) -> bool:
 
 def count_all(state: DirectoryState, config: DirectoryConfig) -> None:
     """At a start: only now it is known which tenants have quotas."""
-    state.queues, state.taken = {}, {}
+    state.taken = {}
     for group in state.groups.values() if config.quotas else ():
         enter(state, config, group)
 
@@ -48,7 +48,6 @@ def count_all(state: DirectoryState, config: DirectoryConfig) -> None:
 def enter(state: DirectoryState, config: DirectoryConfig, group: Group) -> None:
     tenant = group.spec.key.tenant
     if counts(group) and quota_of(config, tenant):
-        put_in(state.queues, tenant, group.id, None)
         add(state.taken, tenant, group.spec.slots)
         if excess(state, config, tenant):
             state.crowding.setdefault(tenant, 0)
@@ -60,16 +59,8 @@ def follow(turn: Turn, was: Group | None, group: Group) -> None:
     if was is not None and counts(was):
         if counts(group) and was.spec.slots == group.spec.slots:
             return
-        if group.id in state.queues.get(tenant, ()):
-            drop_from(state.queues, tenant, group.id)
+        if quota_of(turn.config, tenant):
             add(state.taken, tenant, -was.spec.slots)
     enter(state, turn.config, group)
     if tenant in state.crowding:
         turn.wake(turn.now)
-
-
-def touch(state: DirectoryState, group: GroupId) -> None:
-    """Used: it goes to the back of its tenant's queue."""
-    queue = state.queues.get(state.groups[group].spec.key.tenant, {})
-    if group in queue:
-        queue[group] = queue.pop(group)

@@ -8,6 +8,7 @@ statistics: what a restart may forget, rule 10).
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from operator import attrgetter
 from typing import Any, Final
 
@@ -15,13 +16,14 @@ from attrs import Attribute, define, field, fields
 
 from .. import effects
 from ..answers import Answered, Route
-from ..commands import Spec
+from ..commands import Command, Spec
 from ..ids import NO_COPY, Cause, CopyId, GroupId, HoldId, HoldKind, NodeName, Peer, Reason, Role, SessionId, State, Tier
 from ..plain import added
 from ..reports import InventoryEntry, StoreScanned, TierFill
-from .policies import PLACEMENTS, POLICIES, Watermarks
+from .policies import ADAPTIVE, AFFINITY, PLACEMENTS, POLICIES, Watermarks, Weights
+from .reuse import ReuseModel
 
-FORMAT: Final = 6
+FORMAT: Final = 7
 """Version of the record shapes below; stores write it beside every record."""
 
 Owner = SessionId | str
@@ -83,6 +85,8 @@ class GroupRecord:
 
     group: Group
     copies: tuple[Copy, ...]
+    used: int = added(0)
+    """The revision at the last use that was saved (`usage.py`)."""
 
 
 @define
@@ -139,6 +143,8 @@ class Node:
     draining: bool = False
     group_slots: int = 0
     """The largest group that it takes; 0: any."""
+    copies_max: int = added(0)
+    host: str = added("")
 
 
 @define
@@ -211,10 +217,22 @@ NODES name; SESSION_LEASES session id; NODE_LEASES name; MARKS and RESTORED name
 # ---- soft state ----------------------------------------------------------------------------------------------
 
 
-Access = tuple[int, int, int]
-"""Statistics of one group: a strictly rising number, which is the order of last use, finer than any clock; when that was, in ms;
-how many uses there were."""
-UNUSED: Final[Access] = (0, 0, 0)
+Access = tuple[int, int, int, int, int, int]
+"""Statistics of one group: the serial number and the time (ms) of its last use; its uses; its value (`Candidate.value`); the
+bonus within that value; and the chain lookups that have named it."""
+UNUSED: Final[Access] = (0, 0, 0, 0, 0, 0)
+Scope = NodeName | tuple[NodeName, str] | tuple[()]
+Rank = tuple[Any, ...]
+
+
+@define
+class Deferred:
+    """A session's commands in order, of which the first waits until `due` for the slots that it `claims` (`admission.py`)."""
+
+    commands: tuple[Command, ...]
+    claims: tuple[tuple[NodeName, int], ...]
+    tenant: str
+    due: int
 
 
 @define
@@ -335,16 +353,19 @@ class DirectoryState:
     # indexes
     group_of: dict[CopyId, GroupId] = _dict()
     copies_at: dict[NodeName, dict[CopyId, GroupId]] = _dict()
-    """Per place, the longest unused first."""
     routes: dict[GroupId, Route] = _dict()
     """Of groups at rest: LOCAL or REMOTE, one copy, which can be read, and nobody waits for its end. The law lets everybody pin
     it. Made when a record comes to rest; or else, as after a start, when somebody asks for it."""
     used: dict[NodeName, int] = _dict()
-    queues: dict[str, dict[GroupId, None]] = _dict()
-    """The groups of each tenant that has a quota, the longest unused first, and in `taken` their slots (`quotas.py`)."""
     taken: dict[str, int] = _dict()
+    """Slots of each tenant that has a quota (`quotas.py`)."""
     children: dict[GroupId, int] = _dict()
-    """Readable groups whose parent this is."""
+    """Groups that extend this one and are not evicted. `offloaded`: those of them in a store or on an unreachable node."""
+    offloaded: dict[GroupId, int] = _dict()
+    last_used: dict[GroupId, int] = _dict()
+    """`GroupRecord.used`, where it is set."""
+    freeing: dict[NodeName, int] = _dict()
+    """Slots of FREEING copies, per place."""
     by_request: dict[str, dict[GroupId, None]] = _dict()
     by_block: dict[str, tuple[GroupId, ...]] = _dict()
     pinned: dict[CopyId, int] = _dict()
@@ -411,6 +432,25 @@ class DirectoryState:
     """Groups of which a copy was to be made, and that lie in such a store."""
     access: dict[GroupId, Access] = _dict()
     touches: int = 0
+    announced: OrderedDict[GroupId, Access] = field(factory=OrderedDict)
+    """Chunks that a chain lookup missed, with the statistics that they get when they are stored."""
+    unsaved: dict[GroupId, int] = _dict()
+    reuse: ReuseModel = field(factory=ReuseModel)
+    order: dict[Scope, list[list[Rank]]] = _dict()
+    """The eviction order (`ranking.py`). `ranks`: each group's entries. `evictable`: each scope's slots."""
+    ranks: dict[GroupId, tuple[tuple[Scope, Rank], ...]] = _dict()
+    evictable: dict[Scope, int] = _dict()
+    unranked: dict[GroupId, None] = _dict()
+    prioritized: dict[str, int] = _dict()
+    """Groups that have a priority, per tenant."""
+    common_heads: dict[GroupId, None] = _dict()
+    """Heads that may need a second copy (`heads.py`)."""
+    deferred: dict[SessionId, Deferred] = _dict()
+    claimed: dict[NodeName, int] = _dict()
+    """Slots that deferred commands wait for."""
+    slow_to_free: dict[NodeName, None] = _dict()
+    """Nodes that let a deferral time out. No command waits for them until they free a copy, or the next repair."""
+    last_placed: NodeName = NodeName("")
     waiters: dict[tuple[str, str], Waiter] = _dict()
     awaited: dict[GroupId | NodeName, dict[tuple[str, str], None]] = _dict()
     """Who waits for what becomes of a group, or for a place to be empty."""
@@ -424,14 +464,14 @@ class DirectoryState:
     shrunk: dict[NodeName, None] = _dict()
     """Nodes that registered, and stores that came back configured, with less capacity than their copies need."""
     in_vain: dict[NodeName, int] = _dict()
-    """How many copies relief or a drain has looked at in vain, per place, since a record, a hold or a node last
+    """How many copies a drain has looked at in vain, per place, since a record, a hold or a node last
     changed."""
     short_of_room: bool = False
     """The last relief fell short of its low mark: the next hold that ends asks for another."""
     alarm_at: int = 0
     """Directory time of the next Tick that is wanted."""
     placed: int = 0
-    """Counter for round robin and power of two choices."""
+    """Groups stored so far: the logical clock of eviction and placement."""
     lapsing: dict[NodeName, int] = _dict()
     """Nodes that have lapsed, and how many of their copies have yet to be marked: a bite at each Tick."""
     released: dict[Owner, None] = _dict()
@@ -459,6 +499,8 @@ class DirectoryState:
         copied = DirectoryState(*values)
         copied.in_order = [part.copy() for part in self.in_order]
         copied.listed = {place: [part.copy() for part in parts] for place, parts in self.listed.items()}
+        copied.order = {scope: [part.copy() for part in parts] for scope, parts in self.order.items()}
+        copied.announced, copied.reuse = self.announced.copy(), self.reuse.copy()
         return copied
 
 
@@ -572,23 +614,41 @@ class DirectoryConfig:
     housekeeping_items: int = 64
     """Batch size of background work (eviction, expiry, reconciliation) per step."""
 
-    eviction: str = "lru"
-    """Eviction policy. Only `ttl` uses a group's TTL, and only `cost` uses its priority and recompute cost."""
-    placement: str = "least_loaded"
+    eviction: str = ADAPTIVE
+    """Eviction policy. `adaptive` and `ttl` use a group's TTL, `adaptive` and `cost` its priority, `cost` its recompute cost."""
+    placement: str = AFFINITY
     """Placement policy, which chooses the node for a new copy."""
-    high: int = 950
+    high: int = 990
     """High watermark, in thousandths of capacity: eviction starts above it."""
-    low: int = 850
-    """Low watermark, in thousandths of capacity: eviction stops at it."""
+    low: int = 985
+    """Low watermark, in thousandths of capacity: eviction stops at it. The default follows a lower `high`, 5 below it."""
     spill: bool = False
     """Move eviction victims to a shared store that has free space instead of dropping them."""
     checks: bool = True
     """Check the invariants of each record after every step that changes it."""
     check_all_every: int = 0
     """Check the invariants of the whole state every N steps. 0 disables the periodic check."""
+    weight_size: int = 1_000
+    """`cost` policy: eviction score added per slot of a group."""
+    weight_coldness: int = 1
+    """`cost` policy: eviction score added per millisecond since the last use."""
+    weight_recompute: int = 1_000
+    """`cost` policy: eviction score subtracted per unit of `recompute_cost`."""
+    weight_priority: int = 60_000
+    """`cost` policy: eviction score subtracted per unit of `priority`."""
+    weight_replicas: int = 1_000
+    """`cost` policy: eviction score subtracted per replica."""
+
+    @property
+    def weights(self) -> Weights:
+        return Weights(
+            self.weight_size, self.weight_coldness, 0, self.weight_recompute, self.weight_priority, self.weight_replicas
+        )
 
     def __attrs_post_init__(self) -> None:
         """Raises ValueError for what would end a step much later, when room is short."""
+        if self.high < self.low == fields(DirectoryConfig).low.default:
+            object.__setattr__(self, "low", max(0, self.high - 5))
         Watermarks(self.high, self.low)
         for name, known in ((self.eviction, POLICIES), (self.placement, PLACEMENTS)):
             if name not in known:

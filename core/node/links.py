@@ -153,7 +153,7 @@ def _register(turn: Turn, link: Link) -> None:
         link.peer,
         Register(
             config.name, turn.boot, config.address, config.capacity, turn.fills(), config.stores, config.group_slots,
-            link.over, link.cluster,
+            link.over, link.cluster, config.copies_max, config.host,
         ),
     )
 

@@ -125,6 +125,8 @@ class NodeConfig:
     """Maximum recently read copies reported per heartbeat. The least recently used are omitted."""
     failed_spills_max: int = 64
     """Number of failed spills remembered so that a duplicate order does not retry them."""
+    host: str = ""
+    """A label of this host. New chains prefer nodes with the writer's label. Empty: derived from the kernel's boot ID."""
 
     @property
     def capacity(self) -> int:

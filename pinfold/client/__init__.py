@@ -34,10 +34,11 @@ from ..core.ids import NO_COPY, CopyId, HoldId, Key, MovePolicy, NodeName, Peer,
 from ..core.requests import NodeStatus
 from ..loops.client import Answer, CallFailed, LoopWire
 from ..settings import KEYS
+from ..settings.host import host_label
 from ..settings.keys import client_key
 from ..transport.base import is_endpoint
 from ..transport.keys import KeyPair, identity_of, key_of
-from . import calls
+from . import calls, chains
 from .advice import COSTS, Advice, Costs, Worker, advise, where
 from .calls import Group, Request
 from .loop import GRACE_MS, Loop
@@ -112,7 +113,7 @@ def config_of(endpoints: str | Sequence[str], identity: str, token: str, values:
         if limit is not None and type(value) is int and value < limit.low:
             raise ValueError(f"{name} must be at least {limit.low}, not {value}")
     # The seed of the jitter in pauses: random, unless the caller gives one to have the same pauses each time.
-    values = {"seed": int.from_bytes(os.urandom(8), "big"), **values}
+    values = {"seed": int.from_bytes(os.urandom(8), "big"), **values, "host": values.get("host") or host_label()}
     if isinstance(values.get("degradation"), str):
         values["degradation"] = Degradation[values["degradation"].upper()]
     return ClientConfig(Peer(identity), tuple(map(Peer, addresses)), token, **values)
@@ -287,11 +288,50 @@ class Connection(Base):
 
     def put_many(
         self, groups: Iterable[tuple[Key, Sequence[Any]]], *, node: str = "", tier: Tier = Tier.DRAM, request: str = "",
-        keep_pin: bool = False, ttl_ms: int = 0, timeout_ms: int = 0,
+        keep_pin: bool = False, ttl_ms: int = 0, priority: int = 0, recompute_cost: int = 0,
+        parents: Sequence[Group | None] | None = None, timeout_ms: int = 0,
     ) -> list[PutDone | CallFailed]:  # fmt: skip
-        """Batched `put_cache`. Returns a result or a `CallFailed` for each `(key, blocks)` pair, in order."""
-        shared: dict[str, Any] = {"node": node, "tier": tier, "request": request, "keep_pin": keep_pin, "ttl_ms": ttl_ms}
-        return self._run_all([calls.put(key, blocks, **shared) for key, blocks in groups], timeout_ms)
+        """Batched `put_cache`. Returns a result or a `CallFailed` for each `(key, blocks)` pair, in order.
+
+        The batch is placed on one node if possible. `parents` gives each group's predecessor in its chain.
+        """
+        prepare = partial(
+            chains.puts, groups, parents, node=node, tier=tier, request=request, keep_pin=keep_pin, ttl_ms=ttl_ms,
+            priority=priority, recompute_cost=recompute_cost,
+        )  # fmt: skip
+        return self._run_all(prepare(), timeout_ms)
+
+    def find_prefix(self, chain: Sequence[Group], *, request: str = "", timeout_ms: int = 0) -> int:
+        """Return how many chunks from the start of a prompt's chain are cached, and refresh the whole chain.
+
+        Call it once per request, with the chunks that the engine has in its own cache too. With `request`, the cached chunks stay
+        pinned until `release_request`.
+        """
+        return chains.prefix_length(self.locate_chain(chain, request=request, timeout_ms=timeout_ms))
+
+    def locate_chain(
+        self, chain: Sequence[Group], *, request: str = "", new_request: bool = True, timeout_ms: int = 0
+    ) -> list[a.Route | None]:
+        """Like `find_prefix`, but return each chunk's location, or None for a missing one.
+
+        Pass `new_request=False` for further lookups of the same request, so that it counts once in the statistics.
+        """
+        return [route for part in chains.lookups(chain, request, new_request) for route in self._run(part, timeout_ms)]
+
+    def load_prefix(self, chain: Sequence[Group], buffers: Sequence[Any] | None = None, *, timeout_ms: int = 0) -> list[GotGroup]:
+        """Read chunks in parallel, into `buffers` if given, and return those before the first one that could not be read."""
+        results = self._run_all(chains.loads(chain, buffers), timeout_ms)
+        return chains.loaded_prefix(results)
+
+    def store_chain(
+        self, chain: Sequence[Key], chunks: Sequence[Sequence[Any]], *, start: int = 0, timeout_ms: int = 0, **options: Any
+    ) -> list[PutDone | CallFailed]:
+        """Store `chunks` under the keys from `chain[start]` on, each linked to the key before it.
+
+        A chunk is a list of blocks. Options and results are those of `put_many`.
+        """
+        groups, parents = chains.linked(chain, chunks, start)
+        return self.put_many(groups, parents=parents, timeout_ms=timeout_ms, **options)
 
     def get_many(self, groups: Iterable[Group], *, near: str = "", timeout_ms: int = 0) -> list[GotGroup | CallFailed]:
         """Batched `get_cache`. Returns a result or a `CallFailed` for each group, in order."""

@@ -23,7 +23,7 @@ from ..core.client.calls import Done, GotGroup, Op, PutDone
 from ..core.ids import NO_COPY, CopyId, HoldId, Key, MovePolicy, NodeName, Tier
 from ..core.requests import NodeStatus
 from ..loops.client import Answer, CallFailed, LoopWire
-from . import CLOSE_MS, Base, Connection, calls, start
+from . import CLOSE_MS, Base, Connection, calls, chains, start
 from .advice import COSTS, Advice, Costs, Worker, advise, where
 from .calls import Group, Request
 
@@ -186,11 +186,34 @@ class AsyncConnection(Base):
 
     async def put_many(
         self, groups: Iterable[tuple[Key, Sequence[Any]]], *, node: str = "", tier: Tier = Tier.DRAM, request: str = "",
-        keep_pin: bool = False, ttl_ms: int = 0, timeout_ms: int = 0,
+        keep_pin: bool = False, ttl_ms: int = 0, priority: int = 0, recompute_cost: int = 0,
+        parents: Sequence[Group | None] | None = None, timeout_ms: int = 0,
     ) -> list[PutDone | CallFailed]:  # fmt: skip
-        shared: dict[str, Any] = {"node": node, "tier": tier, "request": request, "keep_pin": keep_pin, "ttl_ms": ttl_ms}
-        requests = await _in_thread(lambda: [calls.put(key, blocks, **shared) for key, blocks in groups])
-        return await self._run_all(requests, timeout_ms)
+        prepare = partial(
+            chains.puts, groups, parents, node=node, tier=tier, request=request, keep_pin=keep_pin, ttl_ms=ttl_ms,
+            priority=priority, recompute_cost=recompute_cost,
+        )  # fmt: skip
+        return await self._run_all(await _in_thread(prepare), timeout_ms)
+
+    async def find_prefix(self, chain: Sequence[Group], *, request: str = "", timeout_ms: int = 0) -> int:
+        return chains.prefix_length(await self.locate_chain(chain, request=request, timeout_ms=timeout_ms))
+
+    async def locate_chain(
+        self, chain: Sequence[Group], *, request: str = "", new_request: bool = True, timeout_ms: int = 0
+    ) -> list[a.Route | None]:
+        return [route for part in chains.lookups(chain, request, new_request) for route in await self._run(part, timeout_ms)]
+
+    async def load_prefix(
+        self, chain: Sequence[Group], buffers: Sequence[Any] | None = None, *, timeout_ms: int = 0
+    ) -> list[GotGroup]:
+        results = await self._run_all(chains.loads(chain, buffers), timeout_ms)
+        return chains.loaded_prefix(results)
+
+    async def store_chain(
+        self, chain: Sequence[Key], chunks: Sequence[Sequence[Any]], *, start: int = 0, timeout_ms: int = 0, **options: Any
+    ) -> list[PutDone | CallFailed]:
+        groups, parents = chains.linked(chain, chunks, start)
+        return await self.put_many(groups, parents=parents, timeout_ms=timeout_ms, **options)
 
     async def get_many(self, groups: Iterable[Group], *, near: str = "", timeout_ms: int = 0) -> list[GotGroup | CallFailed]:
         return await self._run_all([calls.get(group, near=near) for group in groups], timeout_ms)

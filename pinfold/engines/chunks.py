@@ -9,7 +9,7 @@ import ctypes
 import json
 import logging
 import sys
-from collections import Counter
+from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
@@ -20,7 +20,8 @@ from time import monotonic, monotonic_ns
 from typing import Any, Final, TypeVar
 
 from ..client import connect
-from ..core.answers import Pinned, Refused, Route
+from ..client.calls import id_of
+from ..core.answers import Refused, Route
 from ..core.commands import Evict
 from ..core.ids import GroupId, Key, Tier, group_id
 from ..core.selection import MODEL_LABEL
@@ -31,6 +32,8 @@ T = TypeVar("T")
 LOOKUP_MS: Final = 1_000
 """A request waits no longer for the word whether something is there."""
 LOCATE_AT_ONCE: Final = 4_096
+PARENTS_MAX: Final = 131_072
+"""Links remembered between a lookup and the store that follows it."""
 EVICT_AT_ONCE: Final = 100
 MEET_S: Final = 300.0
 """A connection that is not used for twice as long is closed."""
@@ -40,7 +43,7 @@ beside a scheduler that never waits, and a store of 28 chunks half a second inst
 GONE: Final = frozenset({"UnknownGroup", "AlreadyEvicting"})
 """Why a group can't be evicted that is gone already."""
 NO_RESPONSE: Final = frozenset({"DeadlineReached", "Unreachable"})
-MISCONFIGURED: Final = frozenset({"TooLarge", "Forbidden", "BadRequest", "VersionMismatch"})
+MISCONFIGURED: Final = frozenset({"TooLarge", "Forbidden", "BadRequest"})
 WARN_S: Final = 60.0
 """The minimum interval between two warnings of one kind."""
 BLOCK_BYTES: Final = 32 * 2**20
@@ -71,7 +74,8 @@ class Chunks:
         """Nodes that were greeted lately, and when."""
         self._cache = connect(endpoint, timeout_ms=parse_duration_ms(timeout))
         self._threads = ThreadPoolExecutor(threads, "pinfold")
-        self._lock = Lock()  # over the four below
+        self._lock = Lock()  # guards the attributes below
+        self._parents: OrderedDict[GroupId, GroupId] = OrderedDict()
         self._kept: dict[str, int] = {}
         """Bytes that are held for each request that has not ended."""
         self._over: set[str] = set()
@@ -89,40 +93,55 @@ class Chunks:
         with self._lock:
             self._kept.setdefault(request, 0)
 
-    def find(self, groups: Sequence[Key], size_bytes: int, request: str = "") -> list[bool]:
+    def find(self, groups: Sequence[Key], size_bytes: int, request: str = "", *, chain: bool = True) -> list[bool]:
         """Return which chunks are readable. For a request that has begun, they stay pinned until its `end`, within the limit
-        `keep`. `size_bytes` is their total size."""
+        `keep`. `size_bytes` is their total size.
+
+        The chunks are one request's chain, and `store` links them in this order. Pass `chain=False` if `use` reports it.
+        """
         with self._lock:
             holds = request in self._kept and sum(self._kept.values()) + size_bytes <= self._keep_bytes
             if holds:
                 self._kept[request] += size_bytes or 1  # chunks of unknown size are held, too
         with self._timed("lookup"):
-            found = self._held(groups, request) if holds else self._seen(groups)
+            found = self._look_up(groups, request if holds else "", chain=chain)
         with self._lock:
             if holds and request in self._kept:  # what is not there needs no room
                 self._kept[request] -= size_bytes * found.count(False) // max(1, len(found))
         self._count("hit" if there else "miss" for there in found)
         return found
 
-    def _held(self, groups: Sequence[Key], request: str) -> list[bool]:
-        pinned = self._cache.pin_many(groups, request=request, timeout_ms=LOOKUP_MS)
-        self._health.note(pinned)
-        if request not in self._kept:
-            self.submit(self._let_go, request)  # it has ended meanwhile
-        self._meet(each.route for each in pinned if isinstance(each, Pinned))
-        return [not isinstance(each, CallFailed) for each in pinned]
+    def use(self, chain: Sequence[Key]) -> list[bool]:
+        """Refresh a request's whole chain, including what the engine has in its own cache, and return which chunks are there."""
+        return self._look_up(chain, "", chain=True)
 
-    def _seen(self, groups: Sequence[Key]) -> list[bool]:
+    def link(self, chain: Sequence[Key | GroupId]) -> None:
+        """Remember the order of a chain for `store`. Does no I/O."""
+        pairs = list(pairwise(map(id_of, chain)))
+        with self._lock:
+            for parent, child in pairs:
+                self._parents[child] = parent
+                self._parents.move_to_end(child)
+            while len(self._parents) > PARENTS_MAX:
+                self._parents.popitem(last=False)
+
+    def _look_up(self, groups: Sequence[Key], request: str, *, chain: bool) -> list[bool]:
+        """One lookup, which pins the chunks if a `request` is given."""
+        ids = list(map(id_of, groups))
+        if chain:
+            self.link(ids)
         try:
-            parts = [groups[first : first + LOCATE_AT_ONCE] for first in range(0, len(groups), LOCATE_AT_ONCE)]
-            told = [each for part in parts for each in self._cache.locate_many(part, timeout_ms=LOOKUP_MS)]
+            routes = self._cache.locate_chain(ids, request=request, new_request=chain, timeout_ms=LOOKUP_MS)
         except CallFailed as failed:
             self._count([reason(failed)])
             self._health.note([failed])
             return [False] * len(groups)
-        self._health.note(told)
-        self._meet(each for each in told if isinstance(each, Route))
-        return [isinstance(each, Route) for each in told]
+        finally:
+            if request and request not in self._kept:
+                self.submit(self._let_go, request)  # it has ended meanwhile
+        self._health.note(routes)
+        self._meet(filter(None, routes))
+        return [route is not None for route in routes]
 
     def peek(self, groups: Sequence[GroupId]) -> list[bool] | None:
         """Return which chunks are readable, without pinning them or counting a use. None if the directory does not respond."""
@@ -172,7 +191,8 @@ class Chunks:
         """Store chunks, and return which are in the cache now. The buffers must not change during the call."""
         with self._timed("store"):
             groups = [(key, split(key, buffers)) for key, buffers in chunks]
-            done = self._cache.put_many(groups, tier=self._tier, request=self._label)
+            parents = [self._parents.get(group_id(key)) for key, _ in groups]
+            done = self._cache.put_many(groups, parents=parents, tier=self._tier, request=self._label)
         self._health.note(done)
         outcomes = [reason(each) if isinstance(each, CallFailed) else "stored" if each.created else "existed" for each in done]
         # The same tokens in another batch differ in their last bits: what is there is as good.

@@ -32,6 +32,7 @@ from ..core.node.state import NodeConfig, TierRoom
 from ..loops import directory as directory_loop
 from ..loops import node as node_loop
 from .docstrings import field_docs
+from .host import host_label
 from .units import parse_size_bytes
 
 MANY: Final = 2**40
@@ -228,6 +229,7 @@ class Settings:
         directories = tuple(Peer(endpoint) for endpoint in node.directories)
         stores = tuple(NodeName(name) for name in self.stores)
         limits = {"group_slots": largest_group(node.group_bytes, rooms), "owners": (), "tenant": node.tenant, **self.node_limits}
+        limits["host"] = limits.get("host") or host_label()
         return NodeConfig(NodeName(node.name), address, directories, rooms, stores, **limits)
 
     def directory_loop(self) -> directory_loop.Limits:
@@ -241,6 +243,7 @@ class Settings:
         """The client machine's; `changes` win (a session's name, a lease)."""
         directories = tuple(Peer(endpoint) for endpoint in self.client.endpoints)
         values = {"client": client, "directories": directories, "boot": boot, **self.client_limits, **changes}
+        values["host"] = values.get("host") or host_label()
         return ClientConfig(**values)
 
 
@@ -314,7 +317,7 @@ def _declared(section: str, attribute: Any) -> Key:
 
 def _limit(section: str, attribute: Any) -> Key:
     name, default = attribute.name, attribute.default
-    low = 0 if name in ZERO_MEANS_SOMETHING else 1
+    low = 0 if name in ZERO_MEANS_SOMETHING or name.startswith("weight_") else 1
     high = HIGHEST.get(name, MANY)
     kind, choices = Kind.COUNT, CHOICES.get(name, ())
     if choices:

@@ -92,7 +92,7 @@ def test_an_outage_logs_one_warning_and_one_recovery(engine, cache, monkeypatch,
     chunks = engine()
     for _ in range(3):
         with monkeypatch.context() as patch:
-            patch.setattr(cache, "locate_many", nobody_hears)
+            patch.setattr(cache, "locate_chain", nobody_hears)
             assert chunks.find(KEYS, 0) == chunks.find(KEYS, 0) == [False] * 4
         chunks.find(KEYS, 0)
     down, up = [line for line in caplog.messages if "the-endpoint" in line]

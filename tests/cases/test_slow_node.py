@@ -20,7 +20,7 @@ def test_c86_slow_node_a_holder_that_has_stopped_reading_costs_others_little_and
     Here the refusal names the hold; who makes room takes others, looks again at a bounded rate, and at once when the hold ends;
     the holder's lease ends it. Tries of a move that fail are spaced by a back-off that grows.
     """
-    world = World(N1, capacity=10, backoff_ms=100)
+    world = World(N1, capacity=10, backoff_ms=100, high=850, low=800)
     for number in range(10):
         world.put(f"g{number}", N1)
     slow = world.open(lease_ms=3_000)

@@ -162,7 +162,7 @@ def test_status_and_doctor_say_whose_disk_is_short(monkeypatch: pytest.MonkeyPat
 
 
 def test_what_is_short_counts_against_capacity_and_starts_eviction() -> None:
-    world = World(N1, capacity=100)
+    world = World(N1, capacity=100, low=850)
     first = [world.put(f"g{number}") for number in range(50)]
     world.tick()
     assert all(world.role(copy) is Role.AUTHORITATIVE for copy in first)

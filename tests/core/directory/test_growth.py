@@ -10,6 +10,7 @@ import pytest
 
 from pinfold.core import commands as c
 from pinfold.core.answers import Refused
+from pinfold.core.directory import ranking
 from pinfold.core.directory.policies import POLICIES
 from pinfold.core.events import Tick
 from pinfold.core.ids import Peer
@@ -92,6 +93,8 @@ def test_relief_of_a_full_node_takes_equal_bites_whatever_its_size(policy: str) 
     spent = []
     for count in (FEW, MANY):
         world = Full(count, high=500, low=100, eviction=policy)
+        assert len(world.state.unranked) <= 8
+        ranking.rebuild(world.state, world.config)  # the same backlog at both sizes
         spent.append(max(lines(lambda world=world: world.bare(Tick())) for _ in range(5)))  # type: ignore[misc]
         assert world.counter("evictions") == 10
     assert spent[1] <= 1.2 * spent[0], spent

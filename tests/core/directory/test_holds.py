@@ -70,10 +70,10 @@ def test_the_simulator_notices_a_pin_on_another_copy_than_was_asked_for() -> Non
     planting = Planting()
     planting.function(right, pin)
     try:
-        outcomes = [simulate(seed, steps=100, profile="network") for seed in range(3)]
+        noticed = any(simulate(seed, steps=100, profile="network").invariant == "HOLD-1" for seed in range(20))
     finally:
         planting.undo()
-    assert "HOLD-1" in {outcome.invariant for outcome in outcomes}
+    assert noticed
 
 
 def test_a_pin_is_not_released_as_a_ref_nor_a_ref_as_a_pin(world: World) -> None:

@@ -81,7 +81,7 @@ def test_locate_counts_as_a_use_unless_it_only_looks(world: World) -> None:
     locate(world, "A", touch=False)
     assert world.state.access == before
     locate(world, "A")
-    (number, _, count), (last, _, _) = world.state.access[id_of("A")], world.state.access[id_of("B")]
+    (number, _, count, *_), (last, *_) = world.state.access[id_of("A")], world.state.access[id_of("B")]
     assert count == before[id_of("A")][2] + 1
     assert number > last
 

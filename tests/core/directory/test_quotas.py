@@ -111,7 +111,7 @@ def test_copies_count_once_and_what_goes_counts_no_more() -> None:
     world.lost(copy, Reason.LOST)
     assert world.state.taken == {"t": 1}
     world.restart()
-    assert (world.state.taken, list(world.state.queues)) == ({"t": 1}, ["t"])
+    assert world.state.taken == {"t": 1}
 
 
 @pytest.mark.parametrize(("tenant", "slots"), [("a", 5), ("b", 7), ("c", 7)])

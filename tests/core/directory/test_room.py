@@ -57,7 +57,7 @@ def test_what_is_on_its_way_out_is_not_asked_for_twice() -> None:
     for name in "GHI":
         world.moved(name)
     world.advance(1_000)
-    assert gone(world, "ABCDEF") == "A", "G, H and I were leaving, first in grace, then freeing"
+    assert gone(world, "ABCDEF") == "", "G, H and I were leaving, first in grace, then freeing"
 
 
 def test_a_pinned_retiring_copy_is_no_promise_of_room() -> None:
@@ -237,7 +237,7 @@ def test_room_is_made_at_the_node_that_has_it_to_give() -> None:
         assert gone(world, "ABCDEFG") == "DE"
 
 
-def test_replicas_are_given_up_before_any_group_goes() -> None:
+def test_a_cold_replica_is_freed_at_once_and_its_group_stays() -> None:
     world = World(N1, N2, capacity=2, high=1000, low=1000)
     world.put("A", N1)
     for name in "BC":
@@ -245,9 +245,10 @@ def test_replicas_are_given_up_before_any_group_goes() -> None:
     world.do(c.Replicate(id_of("B"), N1))
     [spare] = [copy.id for copy in world.state.copies[id_of("B")] if copy.node == N1]
     world.done(spare)
+    world.do(c.Unpin(world.pin("A")))
     world.refused(c.Move(id_of("C"), N1), "NoSpace")
     world.tick()
-    assert world.role(spare) is Role.RETIRING
+    assert world.role(spare) is Role.FREEING
     assert gone(world, "ABC") == ""
 
 
@@ -283,7 +284,7 @@ def test_a_tick_takes_a_bite_and_the_next_goes_on_at_once() -> None:
         left.append(len([name for name in names if world.is_in(name, State.LOCAL)]))
         world.tick()
     left.append(len([name for name in names if world.is_in(name, State.LOCAL)]))
-    assert left == [*range(38, 18, -2)], "eight were looked at first, all held"
+    assert left == [*range(36, 18, -2)], "held groups cost no tick"
     assert all(world.is_in(name, State.LOCAL) for name in names[:10])
 
 
@@ -346,12 +347,9 @@ def test_nobody_looks_again_at_what_has_not_changed() -> None:
     for _ in range(6):
         world.refused(c.Create(spec_of("more"), N1), "NoSpace")
         world.tick()
-    looked = dict(world.state.in_vain)
-    for _ in range(3):
-        world.tick(10)
-    assert (looked, world.state.in_vain) == ({N1: 40}, {N1: 40})
+    assert (world.state.order, world.state.unranked) == ({}, {}), "there is nothing to examine"
     world.do(c.Unpin(pins[30]))
-    assert world.state.in_vain == {}
+    assert list(world.state.unranked) == [id_of("g30")]
 
 
 def test_relief_looks_again_until_it_has_what_it_needs() -> None:

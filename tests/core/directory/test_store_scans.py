@@ -252,7 +252,7 @@ def test_a_store_that_takes_something_gives_something() -> None:
 
 
 def test_a_node_that_reaches_no_store_keeps_to_its_marks_though_others_spill() -> None:
-    world = World(N1, capacity=20, stores=100, spill=True)
+    world = World(N1, capacity=20, stores=100, spill=True, high=950, low=850)
     world.register(N2, capacity=20, stores=())
     for number in range(20):
         world.put(f"g{number}", N2)

@@ -1,0 +1,108 @@
+"""Lets puts wait for space at the directory instead of being refused.
+
+Before a command with waiting `Create`s is applied, its groups are placed and their space is freed in one batch. If a node has yet
+to confirm that, the command is deferred, and its session's later commands queue behind it. A deferred command is neither applied
+nor answered, so to the protocol it is a delayed message: a restart drops it, and the client repeats it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from ..commands import Batch, Cancel, Command, Create
+from ..evolve import evolve
+from ..ids import GroupId, NodeName, SessionId
+from . import capacity, creating, eviction, placement, quotas
+from .indexes import add
+from .state import Deferred
+from .turn import Turn
+
+WAIT_MS: Final = 200
+"""The longest deferral, below the client's retry interval. The command is then applied with the space that there is."""
+Plan = dict[GroupId | None, tuple[NodeName, GroupId | None]]
+"""Each new group's node, and the cached group that its run extends."""
+
+
+def admit(turn: Turn, command: Command) -> Command | None:
+    """The session's next command with its groups placed, or None if it is deferred."""
+    state, body = turn.state, command.body
+    items = list(body.items) if isinstance(body, Batch) else [body]
+    if len(items) > turn.config.batch_items:
+        return command
+    claims: dict[NodeName, int] = {}
+    planned: Plan = {}
+    tenants: dict[str, int] = {}
+    for at, item in enumerate(items):
+        if type(item) is Create and item.wait and (node := _place(turn, command.session, item, planned, tenants)):
+            items[at] = evolve(item, node=node)
+            slots = item.spec.slots
+            add(claims, node, slots)
+            add(state.claimed, node, slots)
+    if not claims:
+        return command
+    command = evolve(command, body=Batch(tuple(items)) if isinstance(body, Batch) else items[0])
+    state.deferred[command.session] = Deferred((command,), tuple(claims.items()), turn.tenant, turn.now + WAIT_MS)
+    if all(_fits(turn, node, state.claimed[node]) for node in claims):
+        return _release(turn, command.session).commands[0]
+    turn.count("puts_deferred", len(planned))
+    turn.wake(turn.now + WAIT_MS)
+    return None
+
+
+def _place(turn: Turn, session: SessionId, item: Create, planned: Plan, tenants: dict[str, int]) -> NodeName:
+    """Choose a node for a new group and evict for it. "": the `Create` will not reserve space."""
+    spec = item.spec
+    known = turn.state.groups.get(spec.group)
+    if known is not None and not creating.would_write(turn, session, known):
+        return placement.NONE
+    if spec.group in planned or creating.check(turn, session, item) is not None:
+        return placement.NONE
+    slots, tenant, after = spec.slots, spec.key.tenant, spec.parent or item.beside
+    home, extended = planned.get(after) or (placement.home_of(turn, after), spec.parent)
+    node = placement.choose(
+        turn, slots, wish=item.node, home=home, host=item.host, avoid=(item.avoid,), evicting=True, planned=len(planned)
+    )
+    if node and (quota := quotas.quota_of(turn.config, tenant)):
+        if slots * 1000 > quota * turn.config.high or not eviction.free_quota(turn, tenant, tenants.get(tenant, 0) + slots):
+            return placement.NONE
+        add(tenants, tenant, slots)
+    if node:
+        eviction.free_for(turn, node, slots, extended)
+        planned[spec.group] = (node, extended)
+    return node
+
+
+def enqueue(turn: Turn, command: Command) -> None:
+    """Queue a command behind its session's deferred one. A repetition is dropped, and a `Cancel` replaces its command."""
+    waiting = turn.state.deferred[command.session]
+    queued = {one.sequence: one for one in waiting.commands}
+    if command.sequence not in queued or type(command.body) is Cancel:
+        queued[command.sequence] = command
+    if type(command.body) is Cancel:
+        turn.wake(turn.now)
+    turn.state.deferred[command.session] = evolve(waiting, commands=tuple([queued[number] for number in sorted(queued)]))
+
+
+def resumable(turn: Turn) -> Iterator[Deferred]:
+    """Remove and yield the deferrals that have their space or cannot wait any longer, oldest first."""
+    state = turn.state
+    for session, waiting in tuple(state.deferred.items()):
+        short = [node for node, slots in waiting.claims if not _fits(turn, node, slots)]
+        if waiting.due <= turn.now:
+            state.slow_to_free.update(dict.fromkeys(short))
+        elif short and session in state.sessions and type(waiting.commands[0].body) is not Cancel:
+            continue
+        yield _release(turn, session)
+
+
+def _fits(turn: Turn, node: NodeName, slots: int) -> bool:
+    """True also if nothing is being freed there, so that waiting would not help."""
+    return node not in turn.state.freeing or turn.state.used[node] + slots <= capacity.limit_of(turn, node)
+
+
+def _release(turn: Turn, session: SessionId) -> Deferred:
+    waiting = turn.state.deferred.pop(session)
+    for node, slots in waiting.claims:
+        add(turn.state.claimed, node, -slots)
+    return waiting

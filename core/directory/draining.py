@@ -1,0 +1,78 @@
+"""Drains a node (rule 14). In a full cluster, the least valuable groups of any node are evicted for the rest."""
+
+from __future__ import annotations
+
+from itertools import islice
+
+from ..ids import AUTHORITATIVE, REPLICA, Cause, Reason
+from . import capacity, eviction, moving, placement, ranking
+from .ledger import copy_in, happen, read_off
+from .rows import NOWHERE, is_readable
+from .state import DirectoryConfig, DirectoryState, Group, Node
+from .table import MOVING, On
+from .turn import Turn
+
+
+def has_work(state: DirectoryState, config: DirectoryConfig, node: Node) -> bool:
+    """Can more begin now: are there moves to spare, and copies that were not visited since the last change?"""
+    there = len(state.copies_at.get(node.name, ())) if node.draining and node.alive else 0
+    return state.in_vain.get(node.name, 0) < there and len(state.moves.get(node.name, ())) < config.drain_moves_max
+
+
+def drain(turn: Turn, node: Node) -> None:
+    """Visit a batch of copies, oldest first, so that the chunks of a chain follow their parents."""
+    state, config = turn.state, turn.config
+    here = state.copies_at.get(node.name, {})
+    first = turn.revision
+    for copy_id, group_id in list(islice(here.items(), config.housekeeping_items)):
+        if not has_work(state, config, node):
+            return
+        while _evict_instead(turn, state.groups[group_id], node):
+            if turn.revision - first >= config.housekeeping_items:
+                return
+        group, copies = state.groups[group_id], state.copies[group_id]
+        copy = copy_in(copies, copy_id)
+        if copy is None:
+            continue
+        if copy.role is REPLICA and not copy.absent:
+            # The last readable copy serves until its owner is back, or until it is the owner.
+            if any(is_readable(other) for other in copies if other is not copy):
+                happen(turn, group, On.DROP_REPLICA, copy, read_off(turn, group, copy))
+        elif copy.role is AUTHORITATIVE and not copy.absent and group.state not in MOVING and not _move(turn, group, node):
+            state.in_vain[node.name] = len(here)
+            return
+        here[copy_id] = here.pop(copy_id)
+        state.in_vain[node.name] = state.in_vain.get(node.name, 0) + 1
+
+
+def _evict_instead(turn: Turn, group: Group, node: Node) -> bool:
+    """Evict the draining node's least valuable group, if moving `group` would displace a more valuable one."""
+    slots = group.spec.slots
+    target = placement.choose(turn, slots, evicting=True)
+    if not target or capacity.above_watermark(turn, target, slots) <= 0 or capacity.stores_with_room(turn, node, slots):
+        return False
+    own, other = ranking.lowest(turn, node.name), ranking.lowest(turn, target)
+    return own is not None and other is not None and own < other and eviction.drop_lowest(turn, node.name)
+
+
+def _move(turn: Turn, group: Group, node: Node) -> bool:
+    """Move a group to a node, else to a store, else evict it when it is unheld. False: its target is still freeing space."""
+    slots, parent = group.spec.slots, group.spec.parent
+    target = placement.choose(turn, slots, home=placement.home_of(turn, parent), evicting=True)
+    targets = capacity.stores_with_room(turn, node, slots)
+    if target and not targets and not group.leaving and group.move_after <= turn.now:
+        eviction.free_for(turn, target, slots)
+        if not capacity.has_room(turn, target, slots):
+            return False
+    if target and (not targets or capacity.above_watermark(turn, target, slots) <= 0):
+        targets.insert(0, target)
+    group = turn.state.groups[group.id]
+    for name in targets:
+        refusal = moving.begin(turn, group, name, cause=Cause.DRAIN, allow_pinned=True)
+        if refusal is None or refusal.reason == "MoveTooSoon":
+            return True
+    if not targets and moving.evict(turn, group, Reason.DRAINED) is None:
+        turn.count("evictions")
+    elif not targets and not group.leaving:
+        happen(turn, group, On.LEAVE, NOWHERE, read_off(turn, group, NOWHERE))
+    return True

@@ -1,0 +1,82 @@
+"""Requests for prefix chains and batches, shared by the sync and the asyncio client.
+
+A chain is the keys of a prompt's chunks, in order. An engine can use it only up to its first missing chunk.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Any, Final
+
+from ..core import commands as c
+from ..core.answers import Route
+from ..core.client.calls import Ask, Do, GotGroup, PutDone, PutGroup
+from ..core.ids import GroupId, Key
+from . import calls
+from .calls import Group, Request
+from .loop import CallFailed
+
+LOOKUP_MAX: Final = 4_096
+"""Groups per message: the default of `directory.locate_groups_max`."""
+Routes = list[Route | None]
+
+
+def lookups(chain: Sequence[Group], request: str, new_request: bool) -> list[Request[Routes]]:
+    ids = tuple(map(calls.id_of, chain))
+    return [_lookup(ids[first : first + LOOKUP_MAX], request, new_request) for first in range(0, len(ids), LOOKUP_MAX)]
+
+
+def _lookup(ids: tuple[GroupId, ...], request: str, new_request: bool) -> Request[Routes]:
+    def finish(answer: Any) -> Routes:
+        return list(map({route.group: route for route in answer.routes}.get, ids))
+
+    if request:
+        return Request(Do(c.PinPrefix(ids, request, prefix=False, chain=new_request)), finish)
+    return Request(Ask(c.Locate(calls.NOBODY, "", ids, prefix=False, chain=new_request)), finish)
+
+
+def prefix_length(routes: Routes) -> int:
+    return next((at for at, route in enumerate(routes) if route is None), len(routes))
+
+
+def loads(chain: Sequence[Group], buffers: Sequence[Any] | None) -> list[Request[GotGroup]]:
+    if buffers is None:
+        return list(map(calls.get, chain))
+    if len(buffers) < len(chain):
+        raise ValueError(f"{len(chain)} chunks need as many buffers, got {len(buffers)}")
+    return [calls.get_into(group, buffers[at], "") for at, group in enumerate(chain)]
+
+
+def loaded_prefix(results: list[GotGroup | CallFailed]) -> list[GotGroup]:
+    loaded = []
+    for result in results:
+        if isinstance(result, CallFailed):
+            break
+        loaded.append(result)
+    return loaded
+
+
+def linked(
+    chain: Sequence[Key], chunks: Sequence[Sequence[Any]], start: int
+) -> tuple[list[tuple[Key, Sequence[Any]]], list[Key | None]]:
+    """Each chunk with its key, and each chunk's parent."""
+    end = start + len(chunks)
+    if start < 0 or end > len(chain):
+        raise ValueError(f"{len(chunks)} chunks from position {start} do not fit a chain of {len(chain)} keys")
+    return list(zip(chain[start:end], chunks, strict=True)), [chain[at - 1] if at else None for at in range(start, end)]
+
+
+def puts(
+    groups: Iterable[tuple[Key, Sequence[Any]]], parents: Sequence[Group | None] | None, **options: Any
+) -> list[Request[PutDone]]:
+    """One put per group. A group without a parent is placed beside the previous one."""
+    groups = list(groups)
+    if parents is not None and len(parents) != len(groups):
+        raise ValueError(f"{len(groups)} groups need as many parents, got {len(parents)}")
+    requests, previous = [], None
+    for at, (key, blocks) in enumerate(groups):
+        requests.append(calls.put(key, blocks, parent=parents[at] if parents else None, **options))
+        op = requests[-1].op
+        assert isinstance(op, PutGroup)
+        op.beside, previous = None if op.spec.parent else previous, op.spec.group
+    return requests

@@ -1,0 +1,16 @@
+"""The default host label of nodes and clients."""
+
+from __future__ import annotations
+
+import socket
+from functools import cache
+from pathlib import Path
+
+
+@cache
+def host_label() -> str:
+    """The start of the kernel's boot ID, which containers on one host share although their host names differ."""
+    try:
+        return Path("/proc/sys/kernel/random/boot_id").read_text()[:8]
+    except OSError:
+        return socket.gethostname()
