@@ -20,7 +20,7 @@ from pinfold.cli.root import root
 from pinfold.core.client.pacing import BreakerLimits
 from pinfold.core.ids import SLOT_BYTES
 from pinfold.metrics import SUBJECTS
-from pinfold.settings import KEYS, MANY, STORE_KEYS, Key, Kind
+from pinfold.settings import FILLED_IN, KEYS, MANY, STORE_KEYS, Key, Kind
 from pinfold.settings.docstrings import field_docs
 from pinfold.settings.sources import show
 from pinfold.settings.units import show_duration, show_size
@@ -115,7 +115,10 @@ def entry(name: str, value: Any) -> Blocks:
     if issubclass(value, Exception):
         yield f"Subclass of {code(*(base.__name__ for base in value.__bases__))}."
     elif value is pinfold.ClientConfig:
-        yield "See the [client settings](configuration.md#client)."
+        yield "It has the [client settings](configuration.md#client), and these fields that can only be set from Python:"
+        own = [each for each in attrs.fields(value) if each.name in FILLED_IN and isinstance(each.default, str | int)]
+        rows = [(code(each.name), code(repr(each.default)), field_docs(value)[each.name]) for each in own]
+        yield table(("Field", "Default", "Description"), rows)
     elif attrs.has(value) or issubclass(value, Enum | tuple):
         yield fields(value)
     for member, function in members(value).items():
@@ -127,7 +130,7 @@ def entry(name: str, value: Any) -> Blocks:
 
 def python() -> Blocks:
     yield "# Python API"
-    yield "Every name on this page can be imported from `pinfold`. For examples, see the [client guide](../client.md)."
+    yield "Every class and function below can be imported from `pinfold`. For examples, see the [client guide](../client.md)."
     sections: dict[str, list[str]] = {"Functions": [], "Clients": [], "Data types": [], "Exceptions": []}
     first = ["connect", "connect_async", "Connection", "LocalCache", "Key", "Layout"]
     for name in dict.fromkeys([*first, *sorted(pinfold.__all__)]):
@@ -151,7 +154,8 @@ def rendered(*names: str) -> Blocks:
 def testing() -> Blocks:
     yield "# Backend and testing API"
     yield "The interfaces and conformance test suites for [custom backends](../backends.md)."
-    yield from rendered("backends.base.MetadataStore", "backends.tier.ByteTier", "backends.tier.FolderTier", "testing")
+    yield from rendered("backends.base.MetadataStore", "backends.tier.ByteTier", "backends.tier.FolderTier")
+    yield from ("::: pinfold.testing.stores.StoreKit", "::: pinfold.testing")
 
 
 def core() -> Blocks:

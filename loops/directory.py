@@ -191,7 +191,7 @@ class DirectoryLoop:
             self.log.error("stopped after a fatal error", reason=self.machine.state.halted)
             return 5
         if self._host.reason and not self._inbox:
-            self.log.info("ends", reason=self._host.reason)
+            self.log.info("stopping", reason=self._host.reason)
             return 0
         return None
 
@@ -412,6 +412,6 @@ class DirectoryLoop:
                 said = "node lease expired" if not record.alive else "node draining" if record.draining else "node registered"
                 self.log.info(said, node=record.name, incarnation=record.incarnation, peer=record.address)
         if self.log.enabled("debug") and not isinstance(event, events.Tick):
-            self.log.debug("took", **fields_of(event))
+            self.log.debug("received", **fields_of(event))
             for reply in ready.reply:
-                self.log.debug("answers", **(fields_of(reply.message) | {"peer": reply.target}))
+                self.log.debug("responded", **(fields_of(reply.message) | {"peer": reply.target}))

@@ -34,7 +34,7 @@ TELL_S: Final = 5.0
 
 
 class KeptError(WorldError):
-    """Raised when a kept verdict can't be read or written."""
+    """A saved result cannot be read or written."""
 
     exit_code = 2
 
@@ -87,9 +87,9 @@ class Kept:
         except FileNotFoundError:
             return None
         except (OSError, ValueError):
-            raise KeptError(f"the kept verdict {path} is damaged: take it away, or say --fresh") from None
+            raise KeptError(f"the saved result {path} is damaged: delete it, or pass --fresh") from None
         if not isinstance(data, dict) or data.get("format") != FORMAT:
-            raise KeptError(f"{path} is no verdict of this program: take it away, or say --fresh")
+            raise KeptError(f"{path} is not a saved result: delete it, or pass --fresh")
         if data.get("key") != key:
             return None
         return _read(path, data.get("checked"))
@@ -98,7 +98,7 @@ class Kept:
 def _read(path: Path, data: Any) -> Checked:
     names = {one.name for one in fields(Checked)}
     if not isinstance(data, dict) or set(data) != names or data["world"] != path.stem:
-        raise KeptError(f"the kept verdict {path} is damaged: take it away, or say --fresh")
+        raise KeptError(f"the saved result {path} is damaged: delete it, or pass --fresh")
     return Checked(**data)
 
 
@@ -159,7 +159,7 @@ LONG_UNFINISHED: Final = ("crash_restart_recreate", "evict_recreate_one_slot")
 
 
 class PageError(WorldError):
-    """Raised when the page of results can't be read or written."""
+    """The results page cannot be read or written."""
 
     exit_code = 2
 

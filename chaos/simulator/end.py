@@ -255,4 +255,4 @@ def _bytes_are_those_of_records(run: Run) -> None:
             }
             there = set(member.tiers[tier].copies())
             if not there <= wanted or (wanted - there) - set(run.world.damaged):
-                raise broken("CAP-1", f"{member.address} {tier.name} has {sorted(there)}, its records say {sorted(wanted)}")
+                raise broken("CAP-1", f"{member.address} {tier.name} has {sorted(there)}, but its records list {sorted(wanted)}")

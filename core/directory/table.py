@@ -213,7 +213,7 @@ REFUSES: Final[dict[State, dict[On, str]]] = {
 """The word for an event that may not happen in a state. An event without a word here has come too late: `StaleReport`."""
 
 ANSWERS: Final = {
-    "Joined": "somebody writes it, or brings the only copy: the caller may wait for that",
+    "Joined": "the group is being written, or its only copy is migrating: the caller may wait",
     "Exists": "it can be read: the caller gets a PIN",
 }
 """The two words that are no refusals: `Create` is answered so."""

@@ -119,10 +119,10 @@ def up(given: Given, nodes: tuple[str, ...], data: Path | None, keys: bool, pare
             stack.enter_context(cluster)
             document = _document(cluster) | {"metrics": url}
             given.data(document, lambda: _lines(document))
-            log.info("serves", peer=cluster.endpoint, data=str(cluster.data))
+            log.info("serving", peer=cluster.endpoint, data=str(cluster.data))
             code = _stay(Keeper(cluster, log.error), ending)
         if code == 0:
-            log.info("ends", reason=ending.reason)
+            log.info("stopping", reason=ending.reason)
         return code
 
 

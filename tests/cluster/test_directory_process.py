@@ -164,7 +164,7 @@ def test_what_has_been_read_is_answered_before_a_clean_end() -> None:
     code, wire, _, said = serve(script, batch_max="5")
     assert code == 0
     assert len(wire.sent) == 30
-    assert "ends  " in said
+    assert "stopping  " in said
 
 
 def test_a_renewal_that_has_arrived_is_stepped_before_its_lease_ends_whatever_waits_before_it() -> None:

@@ -69,10 +69,10 @@ def test_another_world_bound_or_code_is_another_question(tmp_path: Path, small: 
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        ("{", "is damaged: take it away, or say --fresh"),
-        ("[1, 2]", "is no verdict of this program"),
-        ('{"format": "another"}', "is no verdict of this program"),
-        (None, "is damaged: take it away, or say --fresh"),
+        ("{", "is damaged: delete it, or pass --fresh"),
+        ("[1, 2]", "is not a saved result"),
+        ('{"format": "another"}', "is not a saved result"),
+        (None, "is damaged: delete it, or pass --fresh"),
     ],
 )
 def test_a_damaged_or_foreign_verdict_is_one_sentence(tmp_path: Path, small: list[Checked], text: str | None, said: str) -> None:
