@@ -1,11 +1,11 @@
-"""A router in front of several engines (`vllm serve`): each request goes where it is answered first.
+"""A KV-aware router for several `vllm serve`, with optional disaggregated prefill.
 
     python examples/router.py --port 8000 http://127.0.0.1:8001 http://127.0.0.1:8002
+    python examples/router.py --prefill http://127.0.0.1:8001 http://127.0.0.1:8002
 
-An engine keeps the K/V of what it has read for a while. So the router remembers which texts each has seen, piece by piece, and
-how busy it is; `pinfold.advise` weighs both. What only another engine has seen lies in pinfold, from where it is brought sooner
-than computed (docs/engines/). Where nothing is known, each engine has its turn. An engine that fails before it has begun to
-answer is left out for a while, and the next best one is asked. Standard library and pinfold alone.
+The router tracks each engine's load and the prefixes that it has seen, and `pinfold.advise` weighs the two. An engine that fails
+before it responds is skipped for a while. With `--prefill`, a prefill engine computes each prompt first, and the decode engine
+loads the KV from pinfold (docs/engines/vllm.md). Needs only pinfold and the standard library.
 """
 
 from __future__ import annotations
@@ -13,7 +13,8 @@ from __future__ import annotations
 import argparse
 import json
 from collections import OrderedDict
-from contextlib import suppress
+from collections.abc import Sequence
+from contextlib import closing, suppress
 from hashlib import blake2b
 from http.client import HTTPConnection, HTTPException, HTTPResponse
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -94,10 +95,11 @@ class Router:
 
 
 class Handler(BaseHTTPRequestHandler):
-    """One connection of a caller. `router` is set by `serve`."""
+    """One client connection. `serve` sets `router` and `prefill`."""
 
     protocol_version = "HTTP/1.1"
     router: Router
+    prefill: Router
 
     def do_GET(self) -> None:
         self._forward(b"", [])
@@ -107,7 +109,25 @@ class Handler(BaseHTTPRequestHandler):
         pieces = list[GroupId]()
         with suppress(ValueError, AttributeError):  # the engine will say what is wrong with it
             pieces = pieces_of(json.loads(body))
+        if pieces and self.prefill.engines and self.path.endswith("/completions"):
+            body = self._prefilled(json.loads(body), pieces) or body
         self._forward(body, pieces)
+
+    def _prefilled(self, request: dict[str, Any], pieces: list[GroupId]) -> bytes | None:
+        """Run the prefill, and return the request with the parameters that make the decode engine wait for its chunks."""
+        dropped = "stream", "stream_options", "max_completion_tokens", "min_tokens", "n"
+        short = {name: value for name, value in request.items() if name not in dropped}
+        short |= {"max_tokens": 1, "kv_transfer_params": {"do_remote_decode": True}}
+        for engine, busy_ms in self.prefill.ranked(pieces):
+            self.prefill.begins(engine, pieces, busy_ms)
+            connection, reply = HTTPConnection(urlsplit(engine.url).netloc, timeout=ANSWER_S), None
+            with closing(connection), suppress(OSError, HTTPException, ValueError):
+                answer = self._ask(connection, json.dumps(short).encode())
+                reply = answer and json.load(answer)
+            self.prefill.ends(engine, busy_ms, failed=reply is None)
+            if reply is not None:
+                return json.dumps(request | {"kv_transfer_params": reply.get("kv_transfer_params")}).encode()
+        return None  # the decode engine computes the prompt itself
 
     def _forward(self, body: bytes, pieces: list[GroupId]) -> None:
         for engine, busy_ms in self.router.ranked(pieces):
@@ -125,7 +145,8 @@ class Handler(BaseHTTPRequestHandler):
 
     def _ask(self, connection: HTTPConnection, body: bytes) -> HTTPResponse | None:
         """None if it has not begun to answer: another one may be asked."""
-        headers = {name: value for name, value in self.headers.items() if name.lower() not in ("host", "connection")}
+        ours = "host", "connection", "content-length"
+        headers = {name: value for name, value in self.headers.items() if name.lower() not in ours}
         try:
             connection.request(self.command, self.path, body, headers)
             answer = connection.getresponse()
@@ -151,9 +172,9 @@ class Handler(BaseHTTPRequestHandler):
         """Quiet."""
 
 
-def serve(urls: list[str], port: int = 0, policy: str = "cost") -> ThreadingHTTPServer:
+def serve(urls: list[str], port: int = 0, policy: str = "cost", prefill: Sequence[str] = ()) -> ThreadingHTTPServer:
     """Listens on loopback; `serve_forever` answers."""
-    handler = type("Handler", (Handler,), {"router": Router(urls, policy)})
+    handler = type("Handler", (Handler,), {"router": Router(urls, policy), "prefill": Router(list(prefill), policy)})
     return ThreadingHTTPServer(("127.0.0.1", port), handler)
 
 
@@ -162,8 +183,9 @@ if __name__ == "__main__":
     parser.add_argument("engines", nargs="+", metavar="URL")
     parser.add_argument("--port", type=int, default=8000)
     parser.add_argument("--policy", default="cost", help="cost, locality, least_loaded, power_of_two, round_robin")
+    parser.add_argument("--prefill", action="append", default=[], metavar="URL", help="a prefill engine; may be repeated")
     told = parser.parse_args()
-    with serve(told.engines, told.port, told.policy) as server:
+    with serve(told.engines, told.port, told.policy, told.prefill) as server:
         print(f"http://127.0.0.1:{server.server_port}", flush=True)
         with suppress(KeyboardInterrupt):
             server.serve_forever()

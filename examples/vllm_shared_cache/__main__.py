@@ -1,10 +1,10 @@
-"""Two vLLM engines with one cache: what one has read, the other need not compute.
+"""Two vLLM engines that reuse each other's prefill through pinfold.
 
     python examples/vllm_shared_cache                                           on a CPU, with a small model
     python examples/vllm_shared_cache --device cuda --model meta-llama/Llama-3.1-8B-Instruct
 
-Starts a pinfold cluster and two `vllm serve`, asks both the same, and shows how long the first token takes, and how many tokens
-of the prompt came out of a cache. Needs vLLM and `pip install 'pinfold[server]'` in one environment (docs/engines/vllm.md).
+Starts a cluster and two `vllm serve`, sends both the same prompts, and prints the time to first token and the number of cached
+tokens. Needs vLLM and `pip install 'PATH/TO/CLONE[server]'` in one environment (docs/engines/vllm.md).
 """
 
 from __future__ import annotations
@@ -27,23 +27,21 @@ from typing import Any
 import pinfold
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 
-HERE = Path(__file__).resolve().parent
 START_S = 600.0
 STORED_S = 60.0
-ROOM_ON_A_CPU = {"VLLM_CPU_KVCACHE_SPACE": "1", "VLLM_CPU_OMP_THREADS_BIND": "nobind", "VLLM_NO_USAGE_STATS": "1"}
+ROOM_ON_A_CPU = {"VLLM_CPU_KVCACHE_SPACE": "1", "VLLM_CPU_OMP_THREADS_BIND": "nobind"}
+LOCAL_ONLY = {"VLLM_NO_USAGE_STATS": "1", "VLLM_HOST_IP": "127.0.0.1", "GLOO_SOCKET_IFNAME": "lo"}
 ON_A_CPU = ["--enforce-eager", "--dtype", "float32"]
 """Compiling takes longer there than all that follows, and many can't reckon with bfloat16."""
 SMALL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
 
-def transfer_config(endpoint: str, device: str) -> dict[str, Any]:
-    """What `vllm serve` is told. On an accelerator the spec is vLLM's own."""
-    spec = {"spec_name": "TieringOffloadingSpec"}
-    if device == "cpu":
-        spec = {"spec_name": "CpuTiering", "spec_module_path": "cpu_tiering"}
-    tier = {"type": "PinfoldTier", "module_path": "pinfold.engines.vllm", "endpoint": endpoint}
-    extra = spec | {"cpu_bytes_to_use": 1 << 30, "secondary_tiers": [tier]}
-    return {"kv_connector": "OffloadingConnector", "kv_role": "kv_both", "kv_connector_extra_config": extra}
+def transfer_config(endpoint: str) -> dict[str, Any]:
+    """The value of `--kv-transfer-config`."""
+    return {
+        "kv_connector": "PinfoldConnector", "kv_connector_module_path": "pinfold.engines.vllm", "kv_role": "kv_both",
+        "kv_connector_extra_config": {"endpoint": endpoint},
+    }  # fmt: skip
 
 
 class Engine:
@@ -87,12 +85,13 @@ class Engine:
 def serving(name: str, model: str, config: dict[str, Any], device: str, gpu: int, folder: Path) -> Iterator[Engine]:
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
+    config = config | {"engine_id": os.urandom(16).hex()}
     command = [
         str(Path(sys.executable).with_name("vllm")), "serve", model, "--host", "127.0.0.1", "--port", str(port),
         "--max-model-len", "2048", "--enable-prompt-tokens-details", "--kv-transfer-config", json.dumps(config),
         *(ON_A_CPU if device == "cpu" else []),
     ]  # fmt: skip
-    environment = os.environ | {"PYTHONPATH": os.pathsep.join([str(HERE), os.environ.get("PYTHONPATH", "")])}
+    environment = os.environ | LOCAL_ONLY
     environment |= ROOM_ON_A_CPU if device == "cpu" else {"CUDA_VISIBLE_DEVICES": str(gpu)}
     log = folder / f"{name}.log"
     with log.open("wb") as output, subprocess.Popen(command, env=environment, stdout=output, stderr=output) as process:
@@ -105,6 +104,9 @@ def serving(name: str, model: str, config: dict[str, Any], device: str, gpu: int
             yield engine
         finally:
             process.terminate()
+            process.wait()
+            for pool in Path("/dev/shm").glob(f"vllm_offload_{config['engine_id']}*"):  # vLLM can exit without removing it
+                pool.unlink(missing_ok=True)
 
 
 def text_of(number: int, words: int) -> str:
@@ -141,7 +143,7 @@ def main() -> None:
         cluster = stack.enter_context(LocalCluster(ClusterOptions(("n1", "n2"), folder / "cluster")))
         cache = stack.enter_context(pinfold.connect(cluster.endpoint))
         say(f"pinfold is at {cluster.endpoint}; two engines start")
-        config = transfer_config(cluster.endpoint, told.device)
+        config = transfer_config(cluster.endpoint)
         one, other = [
             stack.enter_context(serving(name, told.model, config, told.device, gpu, folder))
             for gpu, name in enumerate(("one", "other"))
@@ -162,7 +164,7 @@ def main() -> None:
     if told.json:
         print(json.dumps({"table": table, "same_answer": same}))
         return
-    print(f"{'K/V of the prompt':20} {'first token':>12} {'tokens from a cache':>20}")
+    print(f"{'KV of the prompt':20} {'first token':>12} {'tokens from a cache':>20}")
     for name, row in table.items():
         print(f"{name:20} {row['first_token_s']:10.2f} s {row['cached_tokens']:20.0f}")
     print("the same answer" if same else "ANSWERS DIFFER")

@@ -1,22 +1,24 @@
-"""A second level for LMCache: what one of its servers has taken from an engine, all of them have.
+"""The LMCache adapter: an L2 backend that several LMCache servers share.
 
     --l2-adapter '{"type": "plugin", "module_path": "pinfold.engines.lmcache", "class_name": "PinfoldL2Adapter",
-                   "adapter_params": {"endpoint": "tcp://HOST:7400"}}'
+                   "adapter_params": {"endpoint": "tcp://HOST:7400", "revision": "REVISION"}}'
 
-LMCache begins jobs, is told of their ends by an event for each kind, and fetches each result once. None of its threads waits
-here, but that of its eviction. See `docs/engines/lmcache.md`.
+LMCache submits jobs, is woken by one event per kind of job, and fetches each result once. Only its eviction thread blocks here.
+See `docs/engines/lmcache.md`.
 """
 
 from __future__ import annotations
 
+import os
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from itertools import count
 from threading import Lock
-from typing import Any
+from typing import Any, Final
 
+from lmcache import __version__
 from lmcache.lmcache_native import Bitmap
 from lmcache.logging import init_logger
 from lmcache.utils import get_size_bytes
@@ -25,14 +27,22 @@ from lmcache.v1.distributed.internal_api import L2StoreResult
 from lmcache.v1.distributed.l2_adapters.base import L2AdapterInterface
 from lmcache.v1.platform import create_event_notifier
 
-from ..core.ids import GroupId, Key, Layout, group_id
-from .chunks import Chunks, meaning, memory_at
+from ..core.ids import Key, Layout, group_id
+from .chunks import Chunks, block_count, memory_at
+from .identity import check_names, check_version, digest
+from .inventory import Entry, Inventory
+
+TESTED: Final = ("0.5.7.post1",)
+KNOWN_MAX: Final = 262_144
+"""Chunks in LMCache's accounting. Older ones stay cached, but no longer count."""
+SERDE_BLOCKS: Final = 16
+"""A lookup does not know the size of a serialized chunk, so all have this many blocks: enough for 1 GiB."""
 
 log = init_logger("lmcache.pinfold")
 
 
 class Jobs:
-    """One kind of job: begun in a thread of ours, told by an event, fetched once."""
+    """Jobs of one kind. Each runs in a thread and signals its completion through `event`."""
 
     def __init__(self, submit: Callable[..., Future[Any]], numbers: Iterator[int]) -> None:
         self.event = create_event_notifier()
@@ -40,7 +50,7 @@ class Jobs:
         self._submit, self._numbers = submit, numbers
 
     def begin(self, failed: Any, work: Callable[..., Any], *given: Any) -> int:
-        """`failed`: what is told when `work` raises, or is dropped by the end of all."""
+        """Start a job and return its ID. `failed` is the result if `work` raises or is cancelled."""
         number = next(self._numbers)
         self._submit(work, *given).add_done_callback(partial(self._end, number, failed))
         return number
@@ -48,40 +58,51 @@ class Jobs:
     def _end(self, number: int, failed: Any, ended: Future[Any]) -> None:
         error = None if ended.cancelled() else ended.exception()
         if error is not None:
-            log.error("pinfold: a job has failed", exc_info=error)
+            log.error("pinfold: a job failed", exc_info=error)
         self.results[number] = failed if ended.cancelled() or error is not None else ended.result()
         self.event.notify()
 
 
 class PinfoldL2Adapter(L2AdapterInterface):
-    """`params`: `tenant` says who shares with whom. `layout`: what the bytes are, where LMCache's lookups can't say it: with a
-    serde. The rest is that of `Chunks`."""
+    """Stores LMCache's chunks in a cluster. `docs/engines/lmcache.md` lists the options in `params`."""
 
     def __init__(self, params: dict[str, Any], l1_memory_desc: Any = None) -> None:
         super().__init__()
         options = dict(params)
         self._tenant = options.pop("tenant", "default")
         self._layout = options.pop("layout", "")
-        self._chunks = Chunks(**options)
+        revision = options.pop("revision", "")
+        check_names(tenant=self._tenant, revision=revision)
+        if not revision:
+            log.warning(
+                "pinfold: LMCache cannot identify the weights, so models with equal names load each other's KV; "
+                "set the option revision"
+            )
+        self._revision, self._engine = revision or "unidentified", check_version("LMCache", __version__, TESTED, log)
+        log.info(
+            "pinfold: identity: revision=%s engine=%s layout=%s PYTHONHASHSEED=%s",
+            self._revision, self._engine, self._layout or "per chunk", os.environ.get("PYTHONHASHSEED"),
+        )  # fmt: skip
+        self._chunks = Chunks(**options, log=log)
         self._lookups = ThreadPoolExecutor(1, "pinfold-lookup")  # which do not stand behind transfers
         self._numbers = count()
         self._stores = Jobs(self._chunks.submit, self._numbers)
         self._finds = Jobs(self._lookups.submit, self._numbers)
         self._loads = Jobs(self._chunks.submit, self._numbers)
         self._counts: Counter[str] = Counter()
-        self._lock = Lock()  # over the three below
+        self._lock = Lock()  # over the two below
         self._locks: dict[Any, list[str]] = {}
         """LMCache counts the locks of an object; here each belongs to the lookup that has taken it."""
         self._left: dict[str, int] = {}
         """Locks of each lookup. When there are none any more, what it has found is let go."""
-        self._known: dict[Any, tuple[GroupId, int]] = {}
-        """What LMCache's accounts have of us: where it is, and its bytes."""
+        self._known = Inventory(self._chunks, KNOWN_MAX, self._notify_keys_stored, self._notify_keys_deleted)
 
     def _key(self, chunk: Any, shapes: Sequence[Any], dtypes: Sequence[Any]) -> Key:
         """LMCache names an object by all but its layout: a server with another data type would take these bytes for its own."""
         layout = self._layout or [list(map(list, shapes)), list(map(str, dtypes))]
-        told = meaning(chunk.kv_rank, chunk.object_group_id, chunk.cache_salt, layout)
-        return Key(self._tenant, chunk.model_name, told, Layout(), chunk.chunk_hash.hex(), 1)
+        variant = digest([self._engine, chunk.kv_rank, chunk.object_group_id, chunk.cache_salt, layout])
+        blocks = SERDE_BLOCKS if self._layout else block_count(get_size_bytes(shapes, dtypes))
+        return Key(self._tenant, chunk.model_name, f"{self._revision}#{variant}", Layout(), chunk.chunk_hash.hex(), blocks)
 
     def _places(self, chunks: list[Any], objects: list[Any]) -> list[tuple[Key, list[memoryview]]]:
         """Each chunk's key, and LMCache's memory for it."""
@@ -97,15 +118,9 @@ class PinfoldL2Adapter(L2AdapterInterface):
     def _store(self, chunks: list[Any], objects: list[Any]) -> L2StoreResult:
         places = self._places(chunks, objects)
         there = self._chunks.store(places)
-        new = {}
-        with self._lock:
-            for chunk, (key, [memory]), is_there in zip(chunks, places, there, strict=True):
-                if is_there and chunk not in self._known:
-                    self._known[chunk] = group_id(key), len(memory)
-                    new[chunk] = len(memory)
-        if new:
-            self._notify_keys_stored(list(new), list(new.values()))
-        return L2StoreResult(all(there), sum(new.values()))
+        results = zip(chunks, places, there, strict=True)
+        stored = {chunk: Entry(group_id(key), len(memory)) for chunk, (key, [memory]), ok in results if ok}
+        return L2StoreResult(all(there), self._known.add(stored))
 
     def pop_completed_store_tasks(self) -> dict[int, L2StoreResult]:
         return {number: self._stores.results.pop(number) for number in list(self._stores.results)}
@@ -182,25 +197,20 @@ class PinfoldL2Adapter(L2AdapterInterface):
         return MemoryTags(MemorySegment.STORAGE, MemoryResidency.REMOTE)
 
     def delete(self, keys: list[Any]) -> None:
-        """For LMCache's own eviction, which has a thread for it. What is locked stays, and so does what others have stored."""
-        with self._lock:
-            known = {chunk: self._known[chunk] for chunk in keys if chunk in self._known}
-        gone = self._chunks.evict([group for group, _ in known.values()])
-        over = {chunk: size for (chunk, (_, size)), is_gone in zip(known.items(), gone, strict=True) if is_gone}
-        with self._lock:
-            for chunk in over:
-                self._known.pop(chunk, None)
-        if over:
-            self._notify_keys_deleted(list(over), list(over.values()))
+        """Evict chunks for LMCache's eviction thread. Locked chunks and those that only other servers stored stay."""
+        known = self._known.select(keys)
+        gone = self._chunks.evict([entry.group for entry in known.values()])
+        self._known.remove({chunk: entry for (chunk, entry), is_gone in zip(known.items(), gone, strict=True) if is_gone})
 
     def report_status(self) -> dict[str, Any]:
-        """`chunks`: how often each outcome has come. A cluster that is away makes misses, and no engine ill."""
+        """`chunks` counts outcomes. An unreachable cluster only causes misses, so the adapter stays healthy."""
         self._counts += self._chunks.take_counts()
         return {"is_healthy": True, "type": "pinfold", "chunks": dict(self._counts)}
 
     def close(self) -> None:
-        """What is under way ends first: nothing may look at LMCache's memory later."""
+        """Wait for transfers in flight. LMCache's memory is not accessed afterwards."""
         self._lookups.shutdown(wait=True, cancel_futures=True)
+        self._known.close()
         self._chunks.close()
         for jobs in (self._stores, self._finds, self._loads):
             jobs.event.close()

@@ -1,65 +1,138 @@
-"""A storage below SGLang's HiCache: pages that one server has computed, all of them read.
+"""The SGLang adapter: a HiCache storage backend that several servers share.
 
     --hicache-storage-backend dynamic --hicache-storage-backend-extra-config '{"backend_name": "pinfold", "interface_v1": 1,
         "module_path": "pinfold.engines.sglang", "class_name": "PinfoldStorage", "endpoint": "tcp://HOST:7400"}'
 
-SGLang calls it in threads of its own, which may wait. With `interface_v1` bytes go straight between its host memory and the
-cache. See `docs/engines/sglang.md`.
+SGLang calls it from threads that may block. With `interface_v1`, pages move directly between its host pool and the cache.
+See `docs/engines/sglang.md`.
 """
 
 from __future__ import annotations
 
 import logging
+import os
+import time
+from itertools import accumulate, compress
+from pathlib import Path
 from typing import Any, Final
+from uuid import uuid4
 
 import torch
-from sglang.srt.mem_cache.hicache_storage import HiCacheStorage
+from sglang.srt import runtime_context
+from sglang.srt.mem_cache.hicache_storage import HiCacheStorage, PoolHitPolicy, PoolTransferResult
+from sglang.version import __version__
 
 from ..core.ids import Key, Layout
-from .chunks import Chunks, meaning, memory_at
+from .chunks import Chunks, block_count, memory_at
+from .identity import (
+    Identity,
+    Unidentified,
+    Weights,
+    cached_commit,
+    check_version,
+    config_fields,
+    digest,
+    find_weights,
+    settings_of,
+)
 
 log = logging.getLogger(__name__)
 THEIRS: Final = frozenset({"backend_name", "module_path", "class_name", "interface_v1"})
-"""What SGLang itself reads of the configuration."""
+"""The options that SGLang itself reads."""
+TESTED: Final = ("0.5.23", "1.0.1")
+POOLS: Final = ("kv", "swa", "mamba", "draft", "draft_swa")
+"""The supported host pools."""
 
 
 class PinfoldStorage(HiCacheStorage):
-    """`tenant`: who shares with whom. The rest is that of `Chunks`."""
+    """Stores SGLang's pages in a cluster. `docs/engines/sglang.md` lists the options."""
 
     def __init__(self, storage_config: Any, kwargs: Any = None) -> None:
         options = {name: value for name, value in storage_config.extra_config.items() if name not in THEIRS}
         self._tenant = options.pop("tenant", "default")
+        self._names = {name: options.pop(name, "") for name in ("model", "revision", "revision_file")}
         self._config = storage_config
-        self._chunks = Chunks(**options)
-        self._meaning, self._parts = "", 1
+        served = runtime_context.get_serving().served_model_name if _in_server() else storage_config.model_name
+        self._label = self._names["model"] or served or ""
+        self._chunks = Chunks(**options, label=self._label, log=log)
+        self._parts = 1
+        self._pools: dict[str, tuple[str, int]] = {}
+        """For each extra pool: the suffix of its page names, and the blocks of a page."""
 
     def register_mem_pool_host(self, mem_pool_host: Any) -> None:
-        """The pool knows what the configuration does not say. Its own dtype is that of the memory: one for both kinds of fp8."""
+        """Establish the identity, which includes the layout of the pool."""
         super().register_mem_pool_host(mem_pool_host)
         pool, config = mem_pool_host, self._config
-        heads = None if config.is_mla_model else (config.tp_rank, config.tp_size)  # with MLA all ranks have the same
-        self._meaning = meaning(
-            heads, config.pp_rank, config.pp_size, config.attn_cp_rank, config.attn_cp_size, config.dcp_rank, config.dcp_size,
-            str(pool.device_pool.dtype), pool.layout, pool.page_size,
-        )  # fmt: skip
-        if config.extra_config.get("interface_v1"):
-            self._parts = len(pool.get_page_buffer_meta(torch.arange(pool.page_size))[0])
+        direct = bool(config.extra_config.get("interface_v1"))
+        sizes = pool.get_page_buffer_meta(torch.arange(pool.page_size))[1] if direct else [pool.get_dummy_flat_data_page().nbytes]
+        self._parts, self._blocks = len(sizes), block_count(*sizes)
+        heads = () if getattr(config, "is_rank_replicated", config.is_mla_model) else ("tp_rank", "tp_size")
+        ranks = settings_of(config, *heads, "pp_rank", "pp_size", "attn_cp_rank", "attn_cp_size", "dcp_rank", "dcp_size")
+        layout = {"parallel": ranks, "pool": _pool_parts(pool), "interface_v1": direct}
+        self.identity = _identity(layout, self._label, **self._names)
 
     def register_mem_host_pool_v2(self, host_pool: Any, host_pool_name: str) -> None:
-        if host_pool_name != "kv":
-            raise ValueError(f"pinfold keeps ordinary K/V, and this model has {host_pool_name}, too: choose another storage")
+        """Register an extra pool of a hybrid model. Unless it is an MLA pool, each rank has its own pages."""
+        name = str(host_pool_name)
+        if name not in POOLS:
+            raise ValueError(f"pinfold does not support this model's {name} pool (only {', '.join(POOLS)}); use another backend")
         super().register_mem_host_pool_v2(host_pool, host_pool_name)
+        if name != "kv":
+            rank = None if type(host_pool).__name__.startswith("MLA") else (self._config.tp_rank, self._config.tp_size)
+            layout = digest([_pool_parts(host_pool), rank])
+            self._pools[name] = f".{name}.{layout}", block_count(host_pool.get_dummy_flat_data_page().nbytes)
 
-    def _key(self, page: str) -> Key:
-        return Key(self._tenant, self._config.model_name or "", self._meaning, Layout(), page, self._parts)
+    def clear(self) -> None:
+        """Switch to a new identity. Deleting the old pages would not do: another server may still be writing them."""
+        self.identity.reset()
+
+    def _key(self, page: str, pool: str = "kv") -> Key:
+        suffix, blocks = ("", self._blocks) if pool == "kv" else self._pools[str(pool)]
+        return Key(self._tenant, *self.identity.name, Layout(), page + suffix, blocks)
 
     def batch_exists(self, keys: list[str], extra_info: Any = None) -> int:
-        """How many from the first on."""
+        """The number of leading pages that are cached."""
         there = self._chunks.find(list(map(self._key, keys)), 0)
         return [*there, False].index(False)
 
     def exists(self, key: str) -> bool:
         return self.batch_exists([key]) == 1
+
+    # ---- hybrid models ---------------------------------------------------------------------------------------------
+
+    def batch_exists_v2(self, keys: list[str], pool_transfers: Any = None, extra_info: Any = None) -> Any:
+        """The prefixes that all pools can restore. A window or a recurrent state needs only the last pages of a prefix."""
+        pages = self.batch_exists(keys, extra_info)
+        hits, lengths = {"kv": pages}, list(range(1, pages + 1))
+        for transfer in pool_transfers or ():
+            found = self._chunks.find([self._key(key, transfer.name) for key in keys[:pages]], 0)
+            needed = max(1, len(transfer.keys or ())) if transfer.hit_policy == PoolHitPolicy.TRAILING_PAGES else pages
+            runs = list(accumulate(found, lambda run, hit: run + 1 if hit else 0, initial=0))
+            usable = {length for length, run in enumerate(runs) if run >= min(length, needed)}
+            hits[transfer.name], lengths = max(usable), [length for length in lengths if length in usable]
+        return PoolTransferResult(max(lengths, default=0), {name: count for name, count in hits.items() if count}, lengths)
+
+    def batch_set_v2(self, transfers: list[Any], extra_info: Any = None) -> dict[str, list[bool]]:
+        return {transfer.name: self._transfer(transfer, store=True) for transfer in transfers}
+
+    def batch_get_v2(self, transfers: list[Any], extra_info: Any = None) -> dict[str, list[bool]]:
+        return {transfer.name: self._transfer(transfer, store=False) for transfer in transfers}
+
+    def _transfer(self, transfer: Any, *, store: bool) -> list[bool]:
+        pool, keys, indices = self.registered_pools[transfer.name], transfer.keys or [], transfer.host_indices
+        if not keys or indices is None or len(indices) != len(keys) * pool.page_size:
+            return [False] * len(keys)
+        if transfer.name == "kv" and self._config.extra_config.get("interface_v1"):
+            return (self.batch_set_v1 if store else self.batch_get_v1)(keys, indices)
+        starts = indices[:: pool.page_size].tolist()
+        pages = [pool.get_data_page(start).contiguous() if store else pool.get_dummy_flat_data_page() for start in starts]
+        chunks = [(self._key(key, transfer.name), [flat(page)]) for key, page in zip(keys, pages, strict=True)]
+        if store:
+            return self._chunks.store(chunks)
+        loaded = self._chunks.load(chunks)
+        for start, page in compress(zip(starts, pages, strict=True), loaded):
+            pool.set_from_flat_data_page(start, page)
+        return loaded
 
     # ---- straight from and into the pool ---------------------------------------------------------------------------
 
@@ -90,8 +163,72 @@ class PinfoldStorage(HiCacheStorage):
         return self.batch_get([key], [target_location])[0]
 
     def close(self) -> None:
-        log.info("pinfold: how often each outcome has come: %s", dict(self._chunks.take_counts()))
+        log.info("pinfold: pages by outcome: %s", dict(self._chunks.take_counts()))
         self._chunks.close()
+
+
+def _pool_parts(pool: Any) -> dict[str, Any]:
+    names = "dtype", "temporal_dtype", "layout", "page_size", "size_per_token", "start_layer", "end_layer", "storage_format_tag"
+    return {"type": type(pool).__name__} | settings_of(pool, *names)
+
+
+def _in_server() -> bool:
+    """False if the backend is used as a library, without SGLang's server arguments."""
+    try:
+        runtime_context.get_model()
+    except ValueError:
+        return False
+    return True
+
+
+def _identity(layout: dict[str, Any], alias: str, *, model: str, revision: str, revision_file: str) -> Identity:
+    if not _in_server():
+        return Identity(alias, layout, lambda: find_weights(""), revision=revision, revision_file=revision_file, log=log)
+    args, draft, started_ns = runtime_context.get_model(), runtime_context.get_spec(), _started_ns()
+
+    def weights(path: str, version: str | None, load_format: str, file: str = "config.json") -> Weights:
+        commit = cached_commit(path, version, args.download_dir, file)
+        return find_weights(path, commit, load_format=load_format, loaded_ns=started_ns)
+
+    parts = layout | {
+        "engine": check_version("SGLang", __version__, TESTED, log),
+        "config": config_fields(runtime_context.process_model_config().hf_config),
+        "model": settings_of(
+            args, "load_format", "model_loader_extra_config", "model_impl", "json_model_override_args", "context_length", "dtype",
+            "quantization", "modelopt_quant", "rl_quant_profile", "kv_cache_dtype", "is_embedding",
+        ),
+        "attention": runtime_context.attention_backends(),
+        "draft": settings_of(
+            draft, "speculative_algorithm", "speculative_draft_model_quantization", "speculative_draft_kv_cache_dtype",
+            "speculative_draft_attention_backend",
+        ),
+    }  # fmt: skip
+    try:
+        if draft.speculative_draft_model_path not in (None, args.model_path):
+            source = draft.speculative_draft_model_path, draft.speculative_draft_model_revision
+            parts["draft"]["weights"] = weights(*source, draft.speculative_draft_load_format or args.load_format)
+        if args.quantization_param_path:
+            parts["kv_scales"] = weights(args.quantization_param_path, None, "auto")
+        # Page hashes contain an adapter's ID. That is random for adapters loaded later, but only name and path for these.
+        adapters = runtime_context.get_lora().lora_paths or ()
+        parts["lora"] = {each.lora_name: weights(each.lora_path, None, "auto", "adapter_config.json") for each in adapters}
+    except Unidentified as error:
+        log.warning("pinfold: not sharing KV with other engines: cannot identify a draft model or adapter: %s", error)
+        parts["private"] = uuid4().hex
+    log.info("pinfold: PYTHONHASHSEED=%s (SGLang's page hashes do not depend on it)", os.environ.get("PYTHONHASHSEED"))
+    identity = Identity(
+        model or args.model_path.rstrip("/"), parts, lambda: weights(args.model_path, args.revision, args.load_format),
+        revision=revision, revision_file=revision_file, loaded_ns=started_ns, dummy=args.load_format == "dummy", log=log,
+    )  # fmt: skip
+    if any({"weight_version", "model_path"} & fields.keys() for _, fields in runtime_context.get_context().overrides_log()):
+        identity.make_private("the weights were updated before the storage backend was attached")
+    return identity
+
+
+def _started_ns() -> int:
+    """When this process started, which was before it loaded any weights."""
+    ticks = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[19])
+    return time.time_ns() - time.clock_gettime_ns(time.CLOCK_BOOTTIME) + ticks * 10**9 // os.sysconf("SC_CLK_TCK")
 
 
 def flat(page: Any) -> memoryview:

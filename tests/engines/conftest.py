@@ -2,12 +2,48 @@
 
 from __future__ import annotations
 
+import os
+import socket
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
+
+from .outside import ON_CPU, make_model
+
+
+@pytest.fixture(scope="module", autouse=True)
+def environment():
+    with patch.dict(os.environ, ON_CPU):
+        yield
+
+
+@pytest.fixture(scope="module")
+def model(tmp_path_factory):
+    return make_model(tmp_path_factory.mktemp("model") / "llama")
+
+
+@pytest.fixture(scope="module")
+def module_cluster(tmp_path_factory):
+    with LocalCluster(ClusterOptions(("n1", "n2"), tmp_path_factory.mktemp("shared") / "cluster")) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def shared(module_cluster):
+    """Adapter options for an empty tenant of a cluster with default settings."""
+    return {"endpoint": module_cluster.endpoint, "tenant": os.urandom(8).hex()}
+
+
+@pytest.fixture
+def unreachable():
+    """An endpoint that refuses connections."""
+    with socket.socket() as bound:
+        bound.bind(("127.0.0.1", 0))
+        yield f"tcp://127.0.0.1:{bound.getsockname()[1]}"
 
 
 @pytest.fixture(name="cluster")

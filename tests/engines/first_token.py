@@ -24,7 +24,7 @@ from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from .outside import ON_CPU, PATHS, transfer_config
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-TOKENS = 900
+TOKENS = 1_030
 ROOM = {"node.dram": "1GiB", "node.ssd": "2GiB", "node.group": "16MiB"}
 
 
@@ -39,9 +39,8 @@ def engine(told: argparse.Namespace) -> None:
     if told.far:  # as on another machine: it finds no short way
         ClientWire._go_near = lambda *_: None  # type: ignore[method-assign]
     transfer: Any = transfer_config(told.endpoint)
-    transfer["kv_connector_extra_config"]["cpu_bytes_to_use"] = 1 << 30
     llm = LLM(
-        model=told.model, dtype="float32", enforce_eager=True, max_model_len=1_024, max_num_batched_tokens=1_024, block_size=32,
+        model=told.model, dtype="float32", enforce_eager=True, max_model_len=2_048, max_num_batched_tokens=2_048, block_size=32,
         enable_prefix_caching=True, kv_transfer_config=transfer,
     )  # fmt: skip
     core: Any = llm.llm_engine.engine_core

@@ -32,9 +32,10 @@ class Judged(PinfoldTier):
         tenant = uuid.uuid5(uuid.NAMESPACE_URL, f"{os.getpid()}{root_dir}").hex
         super().__init__(*given, endpoint=os.environ["PINFOLD_ENDPOINT"], tenant=tenant, timeout="4s", **more)
         self.file_mapper = Names(root_dir)
+        self._standalone = False  # their tests call drain_jobs() to wait, not to reset
 
-    def _store(self, keys: list[Any], rows: list[memoryview]) -> list[bool]:
-        stored = super()._store(keys, rows)
+    def _store(self, keys: list[Any], chunks: list[Any]) -> list[bool]:
+        stored = super()._store(keys, chunks)
         for key, is_there in zip(keys, stored, strict=True):
             if is_there:
                 Path(self.file_mapper.get_file_name(key)).touch()
@@ -46,7 +47,7 @@ class Judged(PinfoldTier):
 
     @property
     def events(self) -> Any:
-        return self._events
+        return None if self._announced is None else list(self._events)
 
 
 theirs.FileSystemTierManager = Judged

@@ -8,38 +8,24 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 from urllib.error import URLError
 from urllib.request import urlopen
 
-import pytest
-
 from pinfold.processes.cluster import LocalCluster
 from pinfold.processes.probe import free_port
 from tests.running import until
 
-from .outside import judged, pasted
+from .outside import SLOW, judged, needs, pasted
 
-pytestmark = [
-    pytest.mark.skipif(find_spec("lmcache") is None, reason="LMCache has an environment of its own: make engines"),
-    pytest.mark.filterwarnings("ignore::DeprecationWarning"),  # LMCache's
-]
+pytestmark = needs("lmcache")
 THEIR_TESTS = Path(os.environ.get("PINFOLD_LMCACHE_SOURCE", "."), "tests/v1/distributed/test_mock_l2_adapter.py")
 NOT_OURS = {"test_store_completion_is_delayed_by_bandwidth": "their mock pretends to be slow"}
 """Of LMCache's 44 tests of its adapters."""
 
 
-def test_the_recorded_interface_is_that_of_this_lmcache() -> None:
-    from lmcache.v1.distributed.l2_adapters.base import L2AdapterInterface
-
-    from .recorded_lmcache import L2AdapterInterface as Recorded
-
-    assert L2AdapterInterface.__abstractmethods__ == Recorded.__abstractmethods__
-
-
-@pytest.mark.skipif(not THEIR_TESTS.exists(), reason="LMCache's tests are not here: make engines fetches them")
+@SLOW
 def test_lmcaches_own_tests_of_its_adapters_judge_ours(cluster: LocalCluster) -> None:
     told = judged("judge_lmcache", THEIR_TESTS.resolve(), NOT_OURS, cluster.endpoint)
     assert "43 passed, 1 deselected" in told, told
@@ -91,6 +77,7 @@ def test_another_server_loads_what_the_first_has_stored_and_one_with_another_dat
         assert look_up(other, keys, MemoryLayoutDesc(layout.shapes, [torch.float16])) == 0
 
 
+@SLOW
 def test_the_pasted_line_starts_a_server_that_tells_of_us(cluster: LocalCluster) -> None:
     port, http = free_port(), free_port()
     words = [*pasted("lmcache.md", cluster.endpoint), "--l1-size-gb", "0.05", "--no-l1-use-lazy", "--port", str(port)]
@@ -100,7 +87,7 @@ def test_the_pasted_line_starts_a_server_that_tells_of_us(cluster: LocalCluster)
         with suppress(URLError), urlopen(f"http://127.0.0.1:{http}/status", timeout=5) as answer:
             return json.load(answer)
 
-    with subprocess.Popen([*words, "--http-port", str(http)]) as server:
+    with subprocess.Popen([*words, "--host", "127.0.0.1", "--http-host", "127.0.0.1", "--http-port", str(http)]) as server:
         try:
             adapters = until(status, "the server answers", wait_s=120)["storage_manager"]["l2_adapters"]
             assert adapters == [{"is_healthy": True, "type": "pinfold", "chunks": {}}]

@@ -4,15 +4,11 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from functools import cache
-from importlib.util import find_spec, module_from_spec, spec_from_file_location
 from pathlib import Path
 from random import Random
-from threading import Thread
-from typing import Any
 from urllib.request import urlopen
 
 import pytest
@@ -21,9 +17,9 @@ from pinfold.job.trace import TraceRequest, read_trace
 from pinfold.processes.cluster import LocalCluster
 from tests.running import until
 
-from .outside import ROOT, ask, make_model, serving, transfer_config
+from .outside import SLOW, ask, needs, routed, serving
 
-pytestmark = pytest.mark.skipif(find_spec("vllm") is None, reason="vLLM has an environment of its own: make engines")
+pytestmark = [*needs("vllm"), SLOW]
 REQUESTS = 300
 BLOCKS_MAX = 60
 BLOCK_TOKENS = 32
@@ -64,36 +60,18 @@ def counted(urls: Sequence[str]) -> dict[str, float]:
     return found
 
 
-@contextmanager
-def routed(urls: Sequence[str], policy: str) -> Iterator[str]:
-    spec = spec_from_file_location("router", ROOT / "examples" / "router.py")
-    assert spec is not None
-    assert spec.loader is not None
-    router: Any = module_from_spec(spec)
-    spec.loader.exec_module(router)
-    with router.serve(list(urls), policy=policy) as server:
-        thread = Thread(target=server.serve_forever)
-        thread.start()
-        try:
-            yield f"http://127.0.0.1:{server.server_port}"
-        finally:
-            server.shutdown()
-            thread.join()
-
-
 def test_the_router_sends_conversations_back_and_outlives_an_engine(
-    cluster: LocalCluster, tmp_path: Path, traces: Path, capsys: pytest.CaptureFixture[str]
+    cluster: LocalCluster, model: Path, traces: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    model, transfer = tmp_path / "llama", transfer_config(cluster.endpoint)
-    make_model(model)
+    servers = serving(model, cluster.endpoint, "--skip-tokenizer-init", "--block-size=32")
     requests = conversations(traces / "conversation_trace.jsonl")
     assert len(requests) == REQUESTS
     found = {}
-    with serving(model, transfer) as (one, _), serving(model, transfer) as (other, process), ThreadPoolExecutor(4) as pool:
+    with servers as [(one, _), (other, process)], ThreadPoolExecutor(4) as pool:
         engines = one, other
         for policy in ("round_robin", "cost"):
             before = counted(engines)
-            with routed(engines, policy) as url:
+            with routed(engines, policy=policy) as url:
                 # One after the other: in a queue the least busy engine is the best, as the next one has all from pinfold.
                 answers = [ask(url, model, prompt_of(request, policy), 1) for request in requests]
             assert all(answer["choices"] for answer in answers)
@@ -101,7 +79,7 @@ def test_the_router_sends_conversations_back_and_outlives_an_engine(
         with capsys.disabled():
             print("\n", {"prompt tokens": sum(len(request.hash_ids) for request in requests) * BLOCK_TOKENS}, found)
         assert found["cost"]["own"] > 1.2 * found["round_robin"]["own"]
-        with routed(engines, "cost") as url:
+        with routed(engines) as url:
             asked = [pool.submit(ask, url, model, prompt_of(request, "killed"), 1) for request in requests[:60]]
             until(lambda: sum(one.done() for one in asked) >= 20, "some are answered", wait_s=300)
             process.kill()

@@ -7,23 +7,22 @@ from __future__ import annotations
 
 import argparse
 import sys
+import time
 from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from functools import cache
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
-from importlib.util import find_spec
 from types import ModuleType
 from typing import Any
 
 import pytest
 
-from pinfold.processes.cluster import LocalCluster
+from pinfold import connect
 
-from .outside import pasted
+from .outside import make_lora, make_model, needs, pasted
 
-pytestmark = [
-    pytest.mark.skipif(find_spec("sglang") is None, reason="SGLang has an environment of its own: make engines"),
-    pytest.mark.filterwarnings("ignore"),  # that there is no GPU
-]
+pytestmark = needs("sglang")
 ABSENT = {"gguf", "sgl_kernel", "torchvision"}
 PAGE, PAGES = 8, 8
 KEYS = [f"{number:064x}" for number in range(PAGES)]
@@ -64,11 +63,14 @@ def stand_ins_fixture() -> Iterator[None]:
 
     finder = StandIns()
     sys.meta_path.append(finder)
+    from sglang.srt.mem_cache.pool_host import base
+
+    base.HICACHE_HOST_MEMORY_RESERVE_BYTES = 0  # or SGLang requires 10 GiB of free memory
     yield
     sys.meta_path.remove(finder)
 
 
-def host_pool(dtype: Any, layout: str) -> Any:
+def host_pool(dtype: Any, layout: str, page: int = PAGE) -> Any:
     """SGLang's own host memory, for a model of three layers."""
     import torch
     from sglang.srt.mem_cache.device_pool_info import KVBufferLayout, KVBuffers, MHABufferInfo
@@ -77,72 +79,187 @@ def host_pool(dtype: Any, layout: str) -> Any:
     layers, none = tuple(torch.zeros(PAGE * PAGES, 2, 16, dtype=dtype) for _ in range(3)), torch.zeros(3, dtype=torch.uint64)
     buffers = KVBuffers(k=layers, v=layers, k_data_ptrs=none, v_data_ptrs=none, layout=KVBufferLayout.NHD)
     info = MHABufferInfo(
-        buffers=buffers, page_size=PAGE, head_num=2, head_dim=16, v_head_dim=16, dtype=dtype, device=torch.device("cpu")
+        buffers=buffers, page_size=page, head_num=2, head_dim=16, v_head_dim=16, dtype=dtype, device=torch.device("cpu")
     )
     return MHATokenToKVPoolHost(
-        info, 2.0, 0, PAGE, layout, pin_memory=False, device_capacity_tokens=PAGE * PAGES, start_layer=0, end_layer=3
+        info, 2.0, 0, page, layout, pin_memory=False, device_capacity_tokens=PAGE * PAGES, start_layer=0, end_layer=3
     )
 
 
-def server(endpoint: str, dtype: str = "bfloat16", **changes: Any) -> Any:
-    """The storage that SGLang makes of the line of our page, with a host pool of its own."""
+def mamba_pool():
+    import torch
+    from sglang.srt.mem_cache.device_pool_info import MambaStateBufferInfo
+    from sglang.srt.mem_cache.pool_host.mamba import MambaPoolHost
+
+    info = MambaStateBufferInfo(temporal=torch.zeros(2, PAGES, 4, 8), conv=(torch.zeros(2, PAGES, 8, 4, dtype=torch.bfloat16),))
+    return MambaPoolHost(info, 2.0, 0, device_capacity=PAGES, pin_memory=False, layout="page_first")
+
+
+@cache
+def parser():
+    from sglang.srt.server_args import ServerArgs
+
+    made = argparse.ArgumentParser()
+    ServerArgs.add_cli_args(made)
+    return made
+
+
+def server(endpoint, dtype="bfloat16", *, place=None, layout=None, page=PAGE, **changes):
+    """The storage that SGLang builds from the documented command, with its own host pool."""
     import torch
     from sglang.srt.mem_cache.hicache_storage import HiCacheStorageConfig
     from sglang.srt.mem_cache.hybrid_cache.hybrid_cache_controller import HybridCacheController
     from sglang.srt.mem_cache.storage import StorageBackendFactory
-    from sglang.srt.server_args import ServerArgs
 
     words = pasted("sglang.md", endpoint)
     assert words[:3] == ["python", "-m", "sglang.launch_server"]
-    parser = argparse.ArgumentParser()
-    ServerArgs.add_cli_args(parser)
-    given = parser.parse_args(words[3:])
+    given = parser().parse_args(words[3:])
     assert given.enable_hierarchical_cache
     extra, *_ = HybridCacheController.parse_storage_backend_extra_config(given.hicache_storage_backend_extra_config)
     config = HiCacheStorageConfig(
         **PLACE, enable_storage_metrics=False, is_page_first_layout=True, model_name="m", extra_config=extra | changes
     )
-    pool = host_pool(getattr(torch, dtype), given.hicache_mem_layout)
+    vars(config).update(place or {})
+    pool = host_pool(getattr(torch, dtype), layout or given.hicache_mem_layout, page)
     storage = StorageBackendFactory.create_backend(given.hicache_storage_backend, config, pool)
     storage.register_mem_pool_host(pool)
     return storage
 
 
-def test_the_recorded_interface_is_that_of_this_sglang() -> None:
-    from sglang.srt.mem_cache.hicache_storage import HiCacheStorage
+@pytest.fixture
+def start(shared, model, monkeypatch):
+    """Builds storages under real server arguments. All of them serve the same alias."""
+    from sglang.srt import runtime_context
+    from sglang.srt.server_args import ServerArgs
 
-    from .recorded_sglang import HiCacheStorage as Recorded
+    monkeypatch.setattr("pinfold.engines.sglang._started_ns", time.time_ns)  # as if each were a new process
 
-    assert HiCacheStorage.__abstractmethods__ == Recorded.__abstractmethods__
+    def make(args=None, resolved=None, **options):
+        given = {"model_path": str(model), "served_model_name": "alias", "device": "cpu"} | (args or {})
+        parsed = ServerArgs(**given)
+        parsed.resolve_once()
+        parsed.check_server_args()
+        runtime_context.publish(parsed, role="scheduler")
+        try:
+            if resolved:  # for values that SGLang would refuse without a GPU
+                runtime_context.get_context().override("test", **resolved)
+            return stack.enter_context(closing(server(**shared | options)))
+        finally:
+            runtime_context.reset_context()
+
+    with ExitStack() as stack:
+        yield make
+
+
+def fill(storage, keys=KEYS):
+    import torch
+
+    assert all(storage.batch_set_v1(keys, torch.arange(storage.mem_pool_host.page_size * len(keys))))
+    return storage
 
 
 @pytest.mark.parametrize("interface", [1, 0])
-def test_another_server_loads_what_the_first_has_stored_and_one_with_another_data_type_does_not(
-    cluster: LocalCluster, interface: int
-) -> None:
+def test_a_second_server_loads_equal_bytes(start, shared, interface):
     import torch
 
-    first = server(cluster.endpoint, interface_v1=interface)
-    pool = first.mem_pool_host
+    first, second = start(interface_v1=interface), start(interface_v1=interface)
+    pool, mine = first.mem_pool_host, second.mem_pool_host
     pool.kv_buffer.copy_(torch.rand(pool.kv_buffer.shape))
-    indices = torch.arange(PAGE * 6)
     if interface:
-        assert all(first.batch_set_v1(KEYS[:6], indices))
+        fill(first, KEYS[:6])
+        assert second.batch_get_v1(KEYS, PAGE + torch.arange(PAGE * PAGES)) == [True] * 6 + [False] * 2
     else:
-        assert first.batch_set(KEYS[:6], [pool.get_data_page(page * PAGE) for page in range(6)])
-    first.close()
-
-    second = server(cluster.endpoint, interface_v1=interface)
-    assert second.batch_exists(KEYS) == 6
-    mine = second.mem_pool_host
-    if interface:
-        assert second.batch_get_v1(KEYS, torch.arange(PAGE * PAGES)) == [True] * 6 + [False] * 2
-    else:
-        for page, read in enumerate(second.batch_get(KEYS[:6], [mine.get_dummy_flat_data_page() for _ in range(6)])):
+        assert first.set(KEYS[0], pool.get_data_page(0))
+        assert first.batch_set(KEYS[1:6], [pool.get_data_page(page * PAGE) for page in range(1, 6)])
+        for page, read in enumerate(second.batch_get(KEYS[:6], [mine.get_dummy_flat_data_page() for _ in range(6)]), 1):
             mine.set_from_flat_data_page(page * PAGE, read)
-    assert all(torch.equal(mine.get_data_page(page * PAGE), pool.get_data_page(page * PAGE)) for page in range(6))
-    second.close()
+        assert second.get(KEYS[6], mine.get_dummy_flat_data_page()) is None
+    assert (second.batch_exists([*KEYS, KEYS[0]]), second.exists(KEYS[6])) == (6, False)
+    assert all(torch.equal(mine.get_data_page((page + 1) * PAGE), pool.get_data_page(page * PAGE)) for page in range(6))
+    with connect(shared["endpoint"]) as client:
+        assert len(client.list_groups(tenant=shared["tenant"], model="alias").groups) == 6
 
-    other = server(cluster.endpoint, "float16", interface_v1=interface)
-    assert other.batch_exists(KEYS) == 0
-    other.close()
+
+def test_different_servers_share_nothing(start, tmp_path):
+    """Each server misses the pages of all before it."""
+    changes = [
+        {}, {"dtype": "float16"}, {"layout": "layer_first"}, {"page": 4}, {"tenant": "other"}, {"revision": "v2"},
+        *[{"place": {f"{kind}_{what}": 2}} for kind in ("tp", "pp", "attn_cp", "dcp") for what in ("rank", "size")],
+        {"args": {"model_path": str(make_model(tmp_path / "other", 8))}},
+        {"args": {"json_model_override_args": '{"rms_norm_eps": 0.1}'}},
+        *[{"args": {"load_format": "dummy"}}] * 2, *[{"resolved": {"weight_version": "2"}}] * 2,
+        *[{"resolved": {"kv_cache_dtype": dtype}} for dtype in ("fp8_e4m3", "fp8_e5m2")],
+        {"resolved": {"quantization": "fp8"}}, {"resolved": {"attention_backend": "fa3"}},
+        {"resolved": {"speculative_draft_model_path": str(tmp_path / "other")}},
+    ]  # fmt: skip
+    for change in changes:
+        storage = start(**change)
+        assert storage.batch_exists(KEYS) == 0, change
+        fill(storage)
+    assert start({"model_path": str(make_model(tmp_path / "copy")), "served_model_name": "b"}).batch_exists(KEYS) == PAGES
+
+
+def test_lora_adapters_are_identified_by_content(start, tmp_path):
+    def with_adapter(seed):
+        return start({"lora_paths": [f"a={make_lora(tmp_path / 'a', seed)}"]})
+
+    fill(with_adapter(1))
+    assert [with_adapter(seed).batch_exists(KEYS) for seed in (2, 1)] == [0, PAGES]
+
+
+def test_only_replicated_ranks_share(start):
+    first = fill(start(place={"is_mla_model": True, "tp_size": 2}))
+    second = {"is_mla_model": True, "tp_size": 2, "tp_rank": 1}
+    assert start(place=second).batch_exists(KEYS) == PAGES
+    if hasattr(first._config, "is_rank_replicated"):  # since SGLang 1.0
+        assert start(place=second | {"rank_replicated": False}).batch_exists(KEYS) == 0
+
+
+def test_clear_hides_old_pages_and_a_named_version_shares_again(start, tmp_path):
+    file = tmp_path / "revision"
+    one, other, unnamed = start(revision_file=str(file)), start(revision_file=str(file)), start()
+    file.write_text("v2")
+    one.clear()
+    unnamed.clear()
+    fill(other)
+    assert [each.batch_exists(KEYS) for each in (one, unnamed, start())] == [0, 0, PAGES]
+    other.clear()
+    fill(one, KEYS[:3])
+    assert (other.batch_exists(KEYS), unnamed.batch_exists(KEYS)) == (3, 0)
+
+
+@pytest.mark.parametrize(
+    ("name", "policy", "stored", "restorable"),
+    [("mamba", "trailing_pages", KEYS[4:5], [5]), ("swa", "trailing_pages", KEYS[3:5], [5]),
+     ("draft", "all_pages", KEYS[:2], [1, 2])],
+)  # fmt: skip
+def test_hybrid_models(start, name, policy, stored, restorable):
+    import torch
+    from sglang.srt.mem_cache.hicache_storage import PoolHitPolicy, PoolName, PoolTransfer
+
+    first, second = fill(start()), start()
+    theirs, mine = [mamba_pool() if name == "mamba" else host_pool(torch.bfloat16, "page_first") for _ in range(2)]
+    for storage, pool in ((first, theirs), (second, mine)):
+        storage.register_mem_host_pool_v2(storage.mem_pool_host, PoolName.KV)
+        storage.register_mem_host_pool_v2(pool, PoolName(name))
+    indices = torch.arange(len(stored) * theirs.page_size)
+    starts = indices[:: theirs.page_size].tolist()
+    for index in starts:
+        theirs.set_from_flat_data_page(index, theirs.get_dummy_flat_data_page().random_(1, 100))
+    transfers = [PoolTransfer(PoolName(name), indices, keys=stored, hit_policy=PoolHitPolicy(policy))]
+    assert second.batch_exists_v2(KEYS, transfers).kv_hit_pages == 0
+    assert second.batch_get_v2(transfers) == {name: [False] * len(stored)}
+    assert first.batch_set_v2(transfers) == second.batch_get_v2(transfers) == {name: [True] * len(stored)}
+    found = second.batch_exists_v2(KEYS, transfers)
+    assert (found.kv_hit_pages, found.restorable_prefix_pages) == (restorable[-1], restorable)
+    assert all(torch.equal(mine.get_data_page(index), theirs.get_data_page(index)) for index in starts)
+    with pytest.raises(ValueError, match="does not support this model's deepseek_v4_c4 pool"):
+        first.register_mem_host_pool_v2(None, PoolName.DEEPSEEK_V4_C4)
+
+
+def test_an_unreachable_cluster_is_a_miss_and_one_warning(start, unreachable, caplog):
+    storage = start(endpoint=unreachable, timeout="500ms", interface_v1=0)
+    page = storage.mem_pool_host.get_dummy_flat_data_page()
+    assert (storage.batch_exists(KEYS), storage.set(KEYS[0], page), storage.get(KEYS[0], page)) == (0, False, None)
+    assert caplog.text.count("is unreachable; prompts") == 1
+    assert "untested" not in caplog.text

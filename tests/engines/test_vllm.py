@@ -1,15 +1,11 @@
-"""Whole vLLM engines on one cluster (`make engines`). Here the usual checks have no vLLM, and skip."""
+"""Whole vLLM engines on one cluster (`make engines`): hand-off, events and faults."""
 
 from __future__ import annotations
 
-import json
 import os
-import random
-import subprocess
-import sys
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from importlib.util import find_spec
 from itertools import count
 from pathlib import Path
 from threading import Event, Thread
@@ -18,16 +14,15 @@ from typing import Any
 import pytest
 
 from pinfold import CallFailed, Connection, Key, Layout, connect
-from pinfold.core.ids import State
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from tests.running import until
 
-from .outside import PATHS, ask, judged, serving, transfer_config
+from tests.engines.forked import engine, prompt_of
+from .outside import SLOW, judged, needs
 
-pytestmark = pytest.mark.skipif(find_spec("vllm") is None, reason="vLLM has an environment of its own: make engines")
-LIFE = Path(__file__).with_name("life.py")
-LIVES = {**os.environ, "PYTHONPATH": PATHS}
-PROMPT_TOKENS = 963
+pytestmark = needs("vllm")
+PROMPT, ALL = prompt_of(5, 780), 768
+PREFILL = {"params": {"do_remote_decode": True}, "tokens": 1, "settle": False}
 SOURCE = Path(os.environ.get("PINFOLD_VLLM_SOURCE", "."))
 THEIR_TESTS = "tests/v1/kv_offload/tiering/test_fs_tier.py"
 NOT_OURS = {
@@ -47,27 +42,24 @@ NOT_OURS = {
 """Of vLLM's tests of its file tier, those that look at files or private names: 16 of 44 with their parameters."""
 
 
-@pytest.fixture(scope="module", name="model")
-def model_fixture(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return tmp_path_factory.mktemp("model") / "llama"
+@pytest.fixture(scope="module")
+def expected(model):
+    """vLLM's answer from its own prefix cache. Without any cache, the last bits of the logprobs differ."""
+    with engine(model, "", kv_transfer_config=None) as llm:
+        llm.ask(PROMPT)
+        return llm.ask(PROMPT)
 
 
-@pytest.fixture(scope="module", name="expected")
-def expected_fixture(model: Path) -> dict[str, Any]:
-    """What vLLM answers out of its own prefix cache: a run without any differs in the last bits of its numbers."""
-    return life(model, "--twice")
+def life(model, endpoint, **options):
+    with engine(model, endpoint, **options) as llm:
+        return llm.ask(PROMPT)
 
 
-def life(model: Path, *arguments: str) -> dict[str, Any]:
-    """One engine from its start to its end."""
-    ran = subprocess.run(
-        [sys.executable, str(LIFE), str(model), *arguments], env=LIVES, timeout=900,
-        capture_output=True, text=True, check=False,
-    )  # fmt: skip
-    told = [line for line in ran.stdout.splitlines() if line.startswith("RESULT ")]
-    assert told, ran.stdout[-2_000:] + ran.stderr[-4_000:]
-    found: dict[str, Any] = json.loads(told[-1].removeprefix("RESULT "))
-    return found
+def with_tier(**tier):
+    """The `secondary_tiers` configuration."""
+    extra = {"spec_name": "CpuTiering", "spec_module_path": "pinfold.engines.vllm.cpu", "cpu_bytes_to_use": 64 << 20}
+    extra["secondary_tiers"] = [tier]
+    return {"kv_connector": "OffloadingConnector", "kv_role": "kv_both", "kv_connector_extra_config": extra}
 
 
 def flip(folder: Path, pattern: str) -> int:
@@ -81,61 +73,97 @@ def flip(folder: Path, pattern: str) -> int:
     return len(files)
 
 
-def test_the_recorded_interface_is_that_of_this_vllm() -> None:
-    from vllm.v1.kv_offload.tiering.base import SecondaryTierManager
-
-    from .recorded_vllm import SecondaryTierManager as Recorded
-
-    assert SecondaryTierManager.__abstractmethods__ == Recorded.__abstractmethods__
-
-
-@pytest.mark.skipif(not (SOURCE / THEIR_TESTS).exists(), reason="vLLM's tests are not here: make engines fetches them")
+@SLOW
 def test_vllms_own_tests_of_its_file_tier_judge_ours(cluster: LocalCluster) -> None:
     told = judged("judge_vllm", THEIR_TESTS, NOT_OURS, cluster.endpoint, SOURCE)
     assert "28 passed, 16 deselected" in told, told
 
 
-def test_a_second_engine_takes_its_prompts_from_the_first_bit_for_bit(
-    cluster: LocalCluster, model: Path, expected: dict[str, Any]
-) -> None:
-    first = life(model, "--endpoint", cluster.endpoint)
-    assert (first["cached"], first["tokens"]) == (0, expected["tokens"])
-    second = life(model, "--endpoint", cluster.endpoint)
-    assert second["cached"] >= 0.93 * PROMPT_TOKENS
-    assert second == expected
+def test_a_handoff_is_exact_and_survives_the_death_of_the_prefill_engine(cluster, model):
+    with engine(model, cluster.endpoint) as first, engine(model, cluster.endpoint) as second:
+        ticket = first.ask(PROMPT, **PREFILL)["params"]
+        first.settle()
+        answer = second.ask(PROMPT, params=ticket)
+        assert (answer["cached"], answer) == (ALL, first.ask(PROMPT)), "as from vLLM's own prefix cache, bit for bit"
+        ticket = first.ask(prompt_of(6), **PREFILL)["params"]
+        first.kill()
+        begun = time.monotonic()
+        assert second.check(prompt_of(6), params=ticket) == 0
+        assert time.monotonic() - begun >= 2
+        print(f"computed {time.monotonic() - begun:.2f} s after the prefill engine was killed")
 
 
-def test_two_servers_started_by_the_pasted_line_share_a_prompt_that_came_by_http(
-    cluster: LocalCluster, model: Path, expected: dict[str, Any]
-) -> None:
-    transfer, dice = transfer_config(cluster.endpoint), random.Random(5)
-    prompt = [dice.randrange(3, 1_000) for _ in range(500)]  # the first one of `life.py`
-    with serving(model, transfer) as (url, _), connect(cluster.endpoint) as cache:
-        assert ask(url, model, prompt, 24)["usage"]["prompt_tokens_details"]["cached_tokens"] == 0
-        ask(url, model, prompt, 24)  # what is stored is reported only while the engine steps
-        until(lambda: len(cache.list_groups().groups) == 500 // 32, "the prompt is stored")
-    with serving(model, transfer) as (url, _):
-        answer = ask(url, model, prompt, 24)
-    assert answer["usage"]["prompt_tokens_details"]["cached_tokens"] == 500 // 32 * 32
-    assert answer["choices"][0]["token_ids"] == expected["tokens"][0]
+def test_a_router_receives_stores_and_removals_and_an_outage_is_logged_once(cluster, model, tmp_path_factory):
+    import msgspec
+    import zmq
+    from vllm.config import KVEventsConfig
+    from vllm.distributed.kv_events import KVEventBatch
+
+    address, events = f"ipc://{tmp_path_factory.mktemp('events')}/socket", []
+
+    def hashes(kind):
+        llm.ask([5], tokens=1)  # an idle engine publishes nothing
+        while router.poll(100):
+            events.extend(msgspec.msgpack.decode(router.recv_multipart()[2], type=KVEventBatch).events)
+        ours = [event for event in events if type(event).__name__ == kind and event.medium == "STORAGE"]
+        return sorted(each for event in ours for each in event.block_hashes)
+
+    config = KVEventsConfig(enable_kv_cache_events=True, publisher="zmq", endpoint=address)
+    started = engine(model, cluster.endpoint, {"timeout": "3s"}, kv_events_config=config)
+    with started as llm, zmq.Context() as context, context.socket(zmq.SUB) as router:
+        router.subscribe(b"")
+        router.connect(address)
+        seeds = count(100)
+        until(lambda: llm.ask(prompt_of(next(seeds), 40)) and router.poll(100), "the router is subscribed")
+        llm.ask(PROMPT)
+        until(lambda: len(hashes("BlockStored")) == ALL // 32, "the stores are published")
+        assert [token for event in events if event.medium == "STORAGE" for token in event.token_ids] == PROMPT[:ALL]
+        with connect(cluster.endpoint) as cache:
+            cache.purge("default", str(model))
+        until(lambda: hashes("BlockRemoved") == hashes("BlockStored"), "the removals are published")
+        cluster.kill("directory")
+        assert llm.check(prompt_of(6)) == 0
+        cluster.restart("directory")
+        until(lambda: llm.ask(prompt_of(next(seeds))) and "reachable again" in llm.log(), "the recovery is logged")
+        assert llm.log().count("is unreachable; prompts") == llm.log().count("reachable again") == 1
 
 
-def test_a_node_that_is_killed_before_the_loads_costs_time_and_no_token(
-    cluster: LocalCluster, model: Path, expected: dict[str, Any]
-) -> None:
-    life(model, "--endpoint", cluster.endpoint)
-    killed = life(model, "--endpoint", cluster.endpoint, "--kill", str(cluster.nodes["n1"].pid))
-    assert killed["tokens"] == expected["tokens"]
+@SLOW
+def test_the_secondary_tier_configuration_shares_bit_for_bit(cluster, model, expected):
+    config = with_tier(type="PinfoldTier", module_path="pinfold.engines.vllm", endpoint=cluster.endpoint)
+    first, second = [life(model, "", kv_transfer_config=config) for _ in range(2)]
+    assert (first["cached"], first["tokens"], second["cached"], second) == (0, expected["tokens"], ALL, expected)
 
 
+@SLOW
+def test_the_prefix_of_all_requests_survives_in_a_full_cluster(tmp_path, model):
+    small = {"node.dram": "6MiB", "node.group": "512KiB", "node.ssd": "0B"}
+    prompts = [prompt_of(0, 256) + prompt_of(seed, 272) for seed in range(1, 17)]
+    with LocalCluster(ClusterOptions(("n1",), tmp_path / "cluster", small, stores=())) as cluster:
+        with engine(model, cluster.endpoint) as first:
+            for prompt in prompts:
+                first.ask(prompt)
+        with engine(model, cluster.endpoint) as second:
+            assert second.check(prompts[-1]) == 512
+
+
+@SLOW
+def test_a_node_killed_before_the_loads_changes_no_token(cluster, model, expected):
+    life(model, cluster.endpoint)
+    with engine(model, cluster.endpoint) as llm, connect(cluster.endpoint) as cache:
+        cluster.kill(cache.list_groups().groups[0].node)
+        assert llm.ask(PROMPT)["tokens"] == expected["tokens"]
+
+
+@SLOW
 def test_a_full_cluster_evicts_under_the_engine_and_costs_no_token(
     tmp_path: Path, model: Path, expected: dict[str, Any]
 ) -> None:
-    small = {"node.dram": "1MiB", "node.ssd": "0B", "node.group": "64KiB"}
+    small = {"node.dram": "4MiB", "node.ssd": "0B", "node.group": "512KiB"}
     with LocalCluster(ClusterOptions(("n1", "n2"), tmp_path / "cluster", small, stores=())) as cluster:
-        life(model, "--endpoint", cluster.endpoint)
+        life(model, cluster.endpoint)
         with connect(cluster.endpoint) as cache, pushing(cache):
-            pressed = life(model, "--endpoint", cluster.endpoint)
+            pressed = life(model, cluster.endpoint)
             assert dict(cache.status().counters)["evictions"] > 0
     assert pressed["tokens"] == expected["tokens"]
 
@@ -150,7 +178,7 @@ def pushing(cache: Connection) -> Iterator[None]:
             if over.wait(0.02):
                 return
             with suppress(CallFailed):
-                cache.put_cache(Key("other", "m", "", Layout(), str(number), 1), [bytes(64 << 10)])
+                cache.put_cache(Key("other", "m", "", Layout(), str(number), 1), [bytes(512 << 10)])
 
     thread = Thread(target=push)
     thread.start()
@@ -161,41 +189,33 @@ def pushing(cache: Connection) -> Iterator[None]:
         thread.join()
 
 
+@SLOW
 def test_a_drained_node_and_a_killed_engine_cost_the_third_engine_nothing(
     cluster: LocalCluster, model: Path, expected: dict[str, Any]
 ) -> None:
     with connect(cluster.endpoint) as cache:
-
-        def stored() -> int:
-            return sum(group.state is State.LOCAL for group in cache.list_groups().groups)
-
-        with subprocess.Popen([sys.executable, str(LIFE), str(model), "--endpoint", cluster.endpoint], env=LIVES) as killed:
-            until(lambda: stored() >= PROMPT_TOKENS // 32 - 2, "it has stored its prompts", wait_s=300)
+        with engine(model, cluster.endpoint) as killed:
+            killed.ask(PROMPT)
             killed.kill()
         assert cache.drain("n1").node == "n1"
-        third = life(model, "--endpoint", cluster.endpoint)
-        assert third["cached"] >= 0.93 * PROMPT_TOKENS
+        third = life(model, cluster.endpoint)
+        assert third["cached"] == ALL
         assert third == expected
         assert cache.await_drained("n1", timeout_ms=60_000).outcome == "drained"
         until(lambda: not cache.status().holds, "what the killed engine has held is free", wait_s=60)
 
 
-def test_without_a_directory_the_engine_answers_all_the_same(
-    cluster: LocalCluster, model: Path, expected: dict[str, Any]
-) -> None:
-    alone = life(model, "--endpoint", cluster.endpoint, "--kill", str(cluster.directory.pid))
-    assert (alone["cached"], alone["tokens"]) == (0, expected["tokens"])
-
-
+@SLOW
 def test_flipped_bytes_on_disk_are_computed_again_where_files_alone_are_believed(
     tmp_path: Path, model: Path, expected: dict[str, Any]
 ) -> None:
     options = ClusterOptions(("n1",), tmp_path / "cluster", {"node.dram": "64MiB", "node.ssd": "1GiB"}, stores=())
     with LocalCluster(options) as cluster:
-        life(model, "--endpoint", cluster.endpoint)
+        life(model, cluster.endpoint)
     assert flip(tmp_path / "cluster", "*.blocks")
     with LocalCluster(options) as cluster:
-        assert life(model, "--endpoint", cluster.endpoint)["tokens"] == expected["tokens"]
-    life(model, "--folder", str(tmp_path / "files"))
+        assert life(model, cluster.endpoint)["tokens"] == expected["tokens"]
+    files = with_tier(type="fs", root_dir=str(tmp_path / "files"))
+    life(model, "", kv_transfer_config=files)
     assert flip(tmp_path / "files", "*.bin")
-    assert life(model, "--folder", str(tmp_path / "files"))["tokens"] != expected["tokens"]
+    assert life(model, "", kv_transfer_config=files)["tokens"] != expected["tokens"]

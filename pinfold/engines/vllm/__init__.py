@@ -1,0 +1,10 @@
+"""The vLLM adapter. Configure `PinfoldConnector`, as described in `docs/engines/vllm.md`:
+
+    --kv-transfer-config '{"kv_connector": "PinfoldConnector", "kv_connector_module_path": "pinfold.engines.vllm",
+                           "kv_role": "kv_both", "kv_connector_extra_config": {"endpoint": "tcp://HOST:7400"}}'
+"""
+
+from .connector import PinfoldConnector
+from .tier import ANSWERS, METRIC, TIMES, Finder, Job, PinfoldTier, identity
+
+__all__ = ["ANSWERS", "METRIC", "TIMES", "Finder", "Job", "PinfoldConnector", "PinfoldTier", "identity"]

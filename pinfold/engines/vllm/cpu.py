@@ -1,0 +1,80 @@
+"""KV offloading for vLLM's CPU backend. vLLM itself copies between its KV cache and its staging pool only on accelerators."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from vllm.v1.kv_offload.base import OffloadingWorker, TransferResult
+from vllm.v1.kv_offload.cpu.shared_offload_region import SharedOffloadRegion
+from vllm.v1.kv_offload.tiering.spec import TieringOffloadingSpec
+
+
+class Copies(OffloadingWorker):
+    """Copies synchronously between one worker's KV blocks and its part of each chunk."""
+
+    def __init__(self, caches: Any, blocks_per_chunk: int, region: Any) -> None:
+        self._per_chunk, self._region, self._done = blocks_per_chunk, region, list[Any]()
+        self._groups = caches.group_data_refs
+        self._pairs = [
+            (cache.tensor, region.create_next_worker_view(cache.page_size_bytes * blocks_per_chunk)) for cache in caches.tensors
+        ]
+
+    def _copy(self, job: Any, blocks: Any, chunks: Any, *, store: bool) -> bool:
+        block_ids, chunk_ids = map(int, blocks.block_ids), map(int, chunks.block_ids)
+        copied = chunk = 0
+        for refs, count, first in zip(self._groups, blocks.group_sizes, blocks.block_indices, strict=True):
+            for index in range(first, first + count):
+                block, part = next(block_ids), index % self._per_chunk
+                if index == first or part == 0:  # a KV cache group can begin in the middle of a chunk
+                    chunk = next(chunk_ids)
+                for ref in refs:
+                    cache, pool = self._pairs[ref.tensor_idx]
+                    start, size = part * cache.shape[1], ref.page_size_bytes
+                    staged, live = pool[chunk, start : start + size], cache[block, :size]
+                    (staged if store else live).copy_(live if store else staged)
+                    copied += size
+        self._done.append(TransferResult(job, True, copied, 0.0))
+        return True
+
+    def submit_store(self, job_id: Any, src_spec: Any, dst_spec: Any) -> bool:
+        return self._copy(job_id, src_spec, dst_spec, store=True)
+
+    def submit_load(self, job_id: Any, src_spec: Any, dst_spec: Any) -> bool:
+        return self._copy(job_id, dst_spec, src_spec, store=False)
+
+    def get_finished(self) -> list[Any]:
+        done, self._done = self._done, []
+        return done
+
+    def wait(self, job_ids: Any) -> None:
+        """Every job is complete when it has been submitted."""
+
+    def shutdown(self) -> None:
+        self._pairs = []
+        self._region._creator &= Path(self._region.mmap_path).exists()  # or vLLM warns that it cannot unlink the file
+        self._region.cleanup()
+
+
+class CpuTiering(TieringOffloadingSpec):
+    """vLLM's tiering, with `Copies` as its worker."""
+
+    _worker: Any
+
+    def get_worker(self, kv_caches: Any) -> Any:
+        if self.config.canonical_layout:
+            raise ValueError("pinfold: canonical_layout is not supported on a CPU; remove the option")
+        if self._worker is None:
+            region = SharedOffloadRegion(
+                engine_id=self._engine_id, num_chunks=self.num_chunks, kv_bytes_per_chunk=self.kv_bytes_per_chunk,
+                rank=0 if self.replicated_layout else self.config.parallel.rank, cpu_page_size=self.cpu_page_size_per_worker,
+            )  # fmt: skip
+            self._worker = Copies(kv_caches, self.blocks_per_chunk, region)
+        return self._worker
+
+    def get_manager(self) -> Any:
+        """The scheduler maps the pool last. Once the file is unlinked, even a killed engine leaves nothing in shared memory."""
+        try:
+            return super().get_manager()
+        finally:
+            Path(f"/dev/shm/vllm_offload_{self._engine_id}.mmap").unlink(missing_ok=True)

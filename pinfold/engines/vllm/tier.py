@@ -1,0 +1,266 @@
+"""`PinfoldTier`: a secondary tier of vLLM's KV offloading.
+
+vLLM calls it from its scheduler, so lookups and transfers run in threads and cluster failures never raise. Each job is reported
+once. A failed load turns its lookups into misses, and vLLM recomputes the tokens.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from functools import partial
+from typing import Any, Final
+
+from attrs import define
+from vllm.distributed.kv_transfer.kv_connector.v1.offloading.metrics import OffloadingConnectorStats
+from vllm.v1.kv_offload.base import (
+    Locality,
+    LookupResult,
+    Medium,
+    OffloadingCounterMetadata,
+    OffloadingEvent,
+    OffloadPolicy,
+    RequestOffloadingContext,
+    get_offload_group_idx,
+)
+from vllm.v1.kv_offload.tiering import base
+from vllm.v1.kv_offload.tiering.base import JobResult, SecondaryTierManager
+
+from ...core.ids import GroupId, Key, Layout, group_id
+from ...settings.units import parse_duration_ms
+from ..chunks import Chunks, block_count, meaning
+from ..identity import check_names
+from ..inventory import Entry, Inventory
+from .model import engine_identity, layout_parts, log, name_of, tier_identity
+
+try:
+    from vllm.v1.kv_offload.async_lookup import AsyncLookupManager
+except ModuleNotFoundError:  # before vLLM 0.35
+    from vllm.v1.kv_offload.tiering.async_lookup import AsyncLookupManager
+
+TierContext: Final = getattr(base, "SecondaryTierRequestContext", RequestOffloadingContext)
+METRIC: Final = "vllm:pinfold_chunks"
+TIMES: Final = "vllm:pinfold_seconds"
+ANSWERS: Final = {None: LookupResult.RETRY, True: LookupResult.HIT, False: LookupResult.MISS}
+ANNOUNCED_MAX: Final = 32_768
+"""Chunks announced in KV events. vLLM keeps the token IDs of each until its removal is announced."""
+HANDOFF_POLL_S: Final = 0.005
+
+
+@define(eq=False)
+class Job:
+    keys: list[Any]
+    loads: bool
+    begun: float
+    moved: Future[list[bool]]
+    """Whether each chunk was transferred."""
+
+
+class Handoff:
+    """A bounded, non-blocking wait for chunks that another engine is storing."""
+
+    def __init__(self, poll: Callable[[], Future[list[bool] | None]], wait_s: float) -> None:
+        self._poll, self._reply = poll, poll()
+        self._polled = time.monotonic()
+        self._deadline = self._polled + wait_s
+
+    def is_over(self) -> bool:
+        """True once all chunks are readable, the cluster is unreachable, or the deadline has passed."""
+        now = time.monotonic()
+        if now >= self._deadline:
+            return True
+        if self._reply.done():
+            if all(self._reply.result() or ()):
+                return True
+            if now - self._polled >= HANDOFF_POLL_S:
+                self._reply, self._polled = self._poll(), now
+        return False
+
+
+class Finder(AsyncLookupManager):
+    """Runs batched lookups in a thread of vLLM."""
+
+    def __init__(self, tier: PinfoldTier) -> None:
+        super().__init__(tier_type=tier.tier_type)
+        self._tier = tier
+
+    def batch_lookup(self, keys: list[Any], req_context: Any) -> Iterable[bool]:
+        return self._tier.find(keys, req_context.req_id)
+
+
+class PinfoldTier(SecondaryTierManager):
+    """Stores vLLM's chunks in a cluster. `docs/engines/vllm.md` lists the options; `PinfoldConnector` passes `vllm_config`."""
+
+    medium = Medium.STORAGE
+
+    def __init__(
+        self, offloading_spec: Any, primary_kv_view: memoryview, tier_type: str, backpressure_detector: Any = None, *,
+        endpoint: str | list[str], tenant: str = "default", tier: str = "dram", keep: str = "1GiB", timeout: str = "10s",
+        threads: int = 4, enable_kv_events: bool = False, locality: str | None = None, model: str = "", revision: str = "",
+        revision_file: str = "", handoff_wait: str = "2s", vllm_config: Any = None, **newer: Any,
+    ) -> None:  # fmt: skip
+        super().__init__(offloading_spec, primary_kv_view, tier_type, backpressure_detector, **newer)
+        self.locality = None if locality is None else Locality(locality)
+        check_names(tenant=tenant, handoff_wait=handoff_wait)
+        self._tenant, self._handoff_s = tenant, parse_duration_ms(handoff_wait) / 1_000
+        self._standalone = vllm_config is None
+        path = offloading_spec.config.model.name if self._standalone else name_of(vllm_config.model_config)
+        identify = partial(tier_identity, path) if self._standalone else partial(engine_identity, vllm_config)
+        layout = layout_parts(offloading_spec, self.block_size_bytes)
+        self.identity = identify(layout, model=model, revision=revision, revision_file=revision_file)
+        self._chunks = Chunks(endpoint, tier=tier, keep=keep, timeout=timeout, threads=threads, label=model or path, log=log)
+        self._memory = primary_kv_view.cast("B")
+        self._jobs: dict[int, Job] = {}
+        self._finder = Finder(self)
+        self._adapters: dict[str, Callable[[], str | None]] = {}
+        self._handoffs: dict[str, Handoff] = {}
+        self._poller = ThreadPoolExecutor(1, "pinfold-handoff")  # polls must not queue behind transfers
+        self._events = deque[Any]()
+        self._announced: Inventory | None = None
+        if enable_kv_events and offloading_spec.kv_events_config.enable_kv_cache_events:
+            self._announced = Inventory(self._chunks, ANNOUNCED_MAX, partial(self._event, False), partial(self._event, True))
+
+    def _key(self, chunk: Any, adapter: str = "") -> Key:
+        return Key(self._tenant, *self.identity.name, Layout(), chunk.hex() + adapter, block_count(self.block_size_bytes))
+
+    def _keys(self, chunks: Iterable[Any], request: str) -> list[Key]:
+        """Empty for a request that bypasses pinfold."""
+        fingerprint = self._adapters.get(request)
+        adapter = "" if fingerprint is None else fingerprint()
+        return [] if adapter is None else [self._key(chunk, adapter) for chunk in chunks]
+
+    def set_adapter(self, request: str, fingerprint: Callable[[], str | None]) -> None:
+        """Register a request's LoRA adapter. `fingerprint` is called for every transfer, because the files can change."""
+        self._adapters[request] = fingerprint
+
+    def expect(self, request: str, keys: Sequence[Any]) -> None:
+        """Defer a request's lookups until these chunks are stored, for at most `handoff_wait`."""
+        groups: list[GroupId] = [group_id(key) for key in self._keys(keys, request)]
+        self._handoffs[request] = Handoff(lambda: self._poller.submit(self._chunks.peek, groups), self._handoff_s)
+
+    def _row(self, number: int) -> memoryview:
+        size = self.block_size_bytes
+        return self._memory[number * size : (number + 1) * size]
+
+    # ---- is it there? ----------------------------------------------------------------------------------------------
+
+    def lookup(self, key: Any, req_context: Any) -> LookupResult:
+        handoff = self._handoffs.get(req_context.req_id)
+        if handoff is not None and not handoff.is_over():
+            return LookupResult.RETRY
+        return ANSWERS[self._finder.lookup(key, req_context)]
+
+    def find(self, keys: Sequence[Any], request: str) -> list[bool]:
+        """Runs in the thread of the `Finder`."""
+        named = self._keys(keys, request)
+        return self._chunks.find(named, len(keys) * self.block_size_bytes, request) if named else [False] * len(keys)
+
+    def on_new_request(self, req_context: Any) -> Any:
+        """Ask for all of a request's chunks, not only new ones: the cluster may have lost some that the engine still has."""
+        self._chunks.begin(req_context.req_id)
+        return TierContext(policy=OffloadPolicy.REQUEST_LEVEL)
+
+    def on_schedule_end(self, context: Any) -> None:
+        self._finder.flush()
+
+    def on_request_finished(self, req_context: Any) -> None:
+        self._finder.cleanup(req_context.req_id)
+        self._chunks.end(req_context.req_id)
+        self._adapters.pop(req_context.req_id, None)
+        self._handoffs.pop(req_context.req_id, None)
+
+    # ---- bytes -----------------------------------------------------------------------------------------------------
+
+    def submit_store(self, job_metadata: Any) -> None:
+        self._begin(job_metadata, loads=False)
+
+    def submit_load(self, job_metadata: Any) -> None:
+        self._begin(job_metadata, loads=True)
+
+    def _begin(self, job: Any, *, loads: bool) -> None:
+        rows, request = dict(zip(job.keys, job.chunk_ids, strict=True)), job.req_context
+        keys = sorted(rows, key=lambda key: (get_offload_group_idx(key), request.get_offload_key_position(key) or 0))
+        moved = Future[list[bool]]()
+        if named := self._keys(keys, request.req_id):
+            chunks = [(name, [self._row(int(rows[key]))]) for name, key in zip(named, keys, strict=True)]
+            moved = self._chunks.submit(self._chunks.load, chunks) if loads else self._chunks.submit(self._store, keys, chunks)
+        else:
+            moved.set_result([False] * len(keys))
+        self._jobs[job.job_id] = Job(keys, loads, time.monotonic(), moved)
+
+    def _store(self, keys: list[Any], chunks: list[tuple[Key, list[memoryview]]]) -> list[bool]:
+        stored = self._chunks.store_missing(chunks)
+        if self._announced is not None:
+            results = zip(keys, chunks, stored, strict=True)
+            self._announced.add({key: Entry(group_id(name), self.block_size_bytes) for key, (name, _), ok in results if ok})
+        return stored
+
+    def get_finished_jobs(self) -> Iterable[JobResult]:
+        return [self._end(number) for number, job in list(self._jobs.items()) if job.moved.done()]
+
+    def _end(self, number: int) -> JobResult:
+        job = self._jobs.pop(number)
+        error = job.moved.exception()
+        if error is not None:
+            log.error("pinfold: a transfer failed", exc_info=error)
+        there = [False] * len(job.keys) if error is not None else job.moved.result()
+        landed = [key for key, is_there in zip(job.keys, there, strict=True) if is_there]
+        if job.loads:
+            self._finder.mark_miss([key for key, is_there in zip(job.keys, there, strict=True) if not is_there])
+        some = tuple(landed) if job.loads and 0 < len(landed) < len(job.keys) else None
+        took = time.monotonic() - job.begun
+        return JobResult(number, len(landed) == len(job.keys), some, took, len(landed) * self.block_size_bytes)
+
+    def has_pending_work(self) -> bool:
+        return bool(self._jobs)
+
+    def drain_jobs(self) -> None:
+        """Wait for all transfers. vLLM calls this only during a reset, and gives a standalone tier no other sign of one."""
+        wait([job.moved for job in self._jobs.values()])
+        if self._standalone:
+            self.identity.make_private("the cache was reset; to share again, use PinfoldConnector with revision_file")
+            self.retract_events()
+
+    # ---- what is told ----------------------------------------------------------------------------------------------
+
+    def _event(self, removed: bool, keys: list[Any], _sizes: list[int]) -> None:
+        self._events.append(OffloadingEvent(keys, self.medium, removed, self.locality, removal_expected=not removed))
+
+    def retract_events(self) -> None:
+        """Announce the removal of all chunks: after a change of identity, this engine cannot load them."""
+        if self._announced is not None:
+            self._announced.clear()
+
+    def take_events(self) -> Iterable[OffloadingEvent]:
+        return [self._events.popleft() for _ in range(len(self._events))]
+
+    @classmethod
+    def build_metric_definitions(cls, extra_config: dict[str, Any]) -> dict[str, Any]:
+        what = "Chunks looked up, stored and loaded through pinfold, by outcome or refusal reason."
+        how_long = "Total time of pinfold lookups, stores and loads, in seconds."
+        return {METRIC: OffloadingCounterMetadata(what, ("outcome",)), TIMES: OffloadingCounterMetadata(how_long, ("work",))}
+
+    def get_stats(self) -> OffloadingConnectorStats | None:
+        stats = OffloadingConnectorStats()
+        for outcome, count in sorted(self._chunks.take_counts().items()):
+            stats.increase_counter(METRIC, count, (outcome,))
+        for work, us in sorted(self._chunks.take_times_us().items()):
+            stats.increase_counter(TIMES, us / 1_000_000, (work,))
+        return stats
+
+    def shutdown(self) -> None:
+        """Wait for transfers in flight. The engine's memory is not accessed afterwards."""
+        self._finder.shutdown()
+        self._poller.shutdown(cancel_futures=True)
+        if self._announced is not None:
+            self._announced.close()
+        self._chunks.close()
+        self._memory.release()
+        self._primary_kv_view = memoryview(b"")
+
+
+def identity(spec: Any, chunk_bytes: int) -> str:
+    """A hash of the model's path and the layout of a chunk."""
+    return meaning(spec.config.model.name, layout_parts(spec, chunk_bytes))

@@ -1,0 +1,73 @@
+"""Starts whole vLLM engines in seconds, by forking a process that has imported vLLM."""
+
+import multiprocessing
+import os
+import random
+import signal
+from contextlib import contextmanager, suppress
+from tempfile import NamedTemporaryFile
+from unittest.mock import patch
+
+from .outside import transfer_config
+
+
+def prompt_of(seed, tokens=600):
+    """By default, two whole chunks and a remainder."""
+    return random.Random(seed).choices(range(3, 1_000), k=tokens)
+
+
+class Remote:
+    """Has the methods of `life.Engine`."""
+
+    def __init__(self, process, pipe, output):
+        self.process, self._pipe, self._output = process, pipe, output
+
+    def log(self):
+        self._output.seek(0)
+        return self._output.read()
+
+    def kill(self):
+        with suppress(ProcessLookupError):
+            os.killpg(self.process.pid, signal.SIGKILL)
+        self.process.join()
+
+    def __getattr__(self, method):
+        def call(*args, **kwargs):
+            self._pipe.send((method, args, kwargs))
+            result, error = self._pipe.recv()
+            assert not error, error
+            return result
+
+        return call
+
+
+def _child(pipe, log, environment):
+    from .life import serve
+
+    os.setpgid(0, 0)
+    os.environ.update(environment)
+    for stream in (1, 2):
+        os.dup2(os.open(log, os.O_WRONLY | os.O_APPEND), stream)
+    serve(pipe)
+
+
+@contextmanager
+def engine(model, endpoint, extra=None, environment=None, **options):
+    """An engine with the documented configuration. `extra`: options of the connector. `options`: those of vLLM."""
+    context = multiprocessing.get_context("forkserver")
+    context.set_forkserver_preload(["tests.engines.life"])
+    ours, theirs = context.Pipe()
+    with ours, NamedTemporaryFile("r") as output:
+        process = context.Process(target=_child, args=(theirs, output.name, environment or {}))
+        with theirs, patch.dict(os.environ, VLLM_ENABLE_V1_MULTIPROCESSING="0"):
+            del os.environ["VLLM_CPU_KVCACHE_SPACE"]  # it would override kv_cache_memory_bytes
+            process.start()
+        remote = Remote(process, ours, output)
+        try:
+            remote.start(model, **{"kv_transfer_config": transfer_config(endpoint, **extra or {})} | options)
+            yield remote
+            if process.is_alive():
+                remote.stop()
+        finally:
+            remote.kill()
+            print(remote.log())

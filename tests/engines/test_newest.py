@@ -1,0 +1,17 @@
+"""The adapters with the newest releases, which `tests/engines/run` unpacks into `build/newest`."""
+
+import os
+import subprocess
+import sys
+
+from .outside import ROOT, needs
+
+pytestmark = needs("vllm")
+NEWEST = ROOT / "build" / "newest"
+
+
+def test_the_newest_vllm_and_sglang():
+    assert (NEWEST / "vllm").is_dir()
+    assert (NEWEST / "sglang").is_dir()
+    command = [sys.executable, "-m", "pytest", "-q", "tests/engines/test_vllm_tier.py", "tests/engines/test_sglang.py"]
+    subprocess.run(command, cwd=ROOT, env=os.environ | {"PYTHONPATH": str(NEWEST), "VLLM_TARGET_DEVICE": "cpu"}, check=True)

@@ -1,0 +1,191 @@
+"""`PinfoldTier` under vLLM's real tiering manager, without a model. `test_newest.py` repeats this on the newest vLLM."""
+
+import os
+import time
+from contextlib import ExitStack
+from dataclasses import fields
+
+import pytest
+
+from pinfold import connect
+from tests.running import until
+
+from .outside import needs
+
+pytestmark = needs("vllm")
+KEYS = [bytes([number]) * 32 + bytes(4) for number in range(4)]
+
+
+class Manager:
+    """Drives the manager as vLLM's scheduler does."""
+
+    def __init__(self, options, *, name="m", dtype="float16", workers=1, layout="LBHNC", per_chunk=1, size=1 << 16):
+        from vllm.v1.kv_offload import base, config
+        from vllm.v1.kv_offload.tiering.spec import TieringOffloadingSpec
+
+        parallel = {each.name: int("size" in each.name) for each in fields(config.OffloadingParallelConfig)}
+        parallel |= {name: workers for name in parallel if name.endswith(("world_size", "tp_size"))}
+        tier = {"type": "PinfoldTier", "module_path": "pinfold.engines.vllm"} | options
+        self.manager = TieringOffloadingSpec(config.OffloadingConfig(
+            groups=(config.OffloadingGroupConfig(16, ("l0", "l1"), 0),), worker_kv_bytes_per_block=size // workers // per_chunk,
+            enable_kv_cache_events=True, extra_config={"cpu_bytes_to_use": 4 * size, "secondary_tiers": [tier]},
+            engine_id=os.urandom(8).hex(), model=config.OffloadingModelConfig(name, dtype), kv_cache_layout=layout,
+            cache=config.OffloadingCacheConfig(16, per_chunk),
+            parallel=config.OffloadingParallelConfig(**parallel | {"is_parallelism_agnostic": True}),
+        )).get_manager()  # fmt: skip
+        self.base, self.size, [self.tier] = base, size, self.manager.secondary_tiers
+        self.trigger = {"trigger": base.StoreTrigger.ON_COMPUTE} if hasattr(base, "StoreTrigger") else {}
+
+    def request(self):
+        request = self.base.ReqContext(req_id=os.urandom(4).hex())
+        for number, key in enumerate(KEYS, 1):
+            request.set_offload_key_position(key, 16 * number)
+        self.manager.on_new_request(request)
+        return request
+
+    def step(self):
+        self.manager.on_schedule_end(self.base.ScheduleEndContext(new_req_ids=[], preempted_req_ids=()))
+        return not self.manager.has_pending_work()
+
+    def store(self, keys=KEYS, wait=True):
+        request, content = self.request(), [os.urandom(self.size) for _ in keys]
+        prepared = self.manager.prepare_store(keys, request, **self.trigger)
+        if prepared.keys_to_store:
+            for row, data in zip(prepared.store_spec.chunk_ids, content, strict=True):
+                self.tier._row(int(row))[:] = data
+            self.manager.complete_store(set(keys), request, **self.trigger)
+        self.manager.on_request_finished(request)
+        until(lambda: self.step() or not wait, "the store is reported")
+        return content
+
+    def lookup(self, request):
+        self.step()
+        return [self.manager.lookup(key, request).name for key in KEYS]
+
+    def load(self, request=None):
+        """The content of the chunks that are found."""
+        request = request or self.request()
+        until(lambda: set(self.lookup(request)) <= {"HIT", "MISS"}, "the lookups are resolved")
+        hits = [key for key, result in zip(KEYS, self.lookup(request), strict=True) if result == "HIT"]
+        content = [bytes(self.tier._row(int(row))) for row in self.manager.prepare_load(hits, request).chunk_ids]
+        self.manager.complete_load(hits, request)
+        self.manager.on_request_finished(request)
+        return content
+
+    def events(self):
+        return [(event.removed, event.keys) for event in self.manager.take_events() if event.medium.name == "STORAGE"]
+
+
+@pytest.fixture
+def engine(shared):
+    def make(options=None, **changes):
+        made = Manager(shared | (options or {}), **changes)
+        stack.callback(made.manager.shutdown)
+        return made
+
+    with ExitStack() as stack:
+        yield make
+
+
+def test_a_second_engine_loads_equal_bytes_and_releases_its_pins(engine, shared):
+    content, second = engine().store(KEYS[:3]), engine()
+    assert second.load() == content
+    assert second.tier._chunks.take_counts() == {"hit": 3, "miss": 1, "loaded": 3}
+    assert second.tier._chunks.take_times_us().keys() == {"lookup", "load"}
+    with connect(shared["endpoint"]) as cache:
+        until(lambda: cache.status().holds == 0, "the pins are released")
+
+
+def test_a_chunk_above_64_mib(engine):
+    assert (engine(size=80 << 20).store(KEYS[:1]) == engine(size=80 << 20).load()) is True
+
+
+@pytest.mark.parametrize(
+    "change",
+    [{"name": "n"}, {"dtype": "bfloat16"}, {"workers": 2}, {"layout": "LBNHC"}, {"per_chunk": 2}, {"options": {"revision": "2"}}],
+    ids=str,
+)
+def test_different_engines_share_nothing(engine, change):
+    content = engine().store()
+    assert (engine(**change).load(), engine().load()) == ([], content)
+
+
+def test_a_tier_without_a_revision_warns(engine, caplog, monkeypatch):
+    from pinfold.engines.vllm.model import log
+
+    monkeypatch.setattr(log, "handlers", [caplog.handler])
+    engine({"revision": "1"})
+    assert "cannot identify" not in caplog.text
+    engine()
+    assert "cannot identify the weights" in caplog.text
+    assert "untested" not in caplog.text
+
+
+def test_nothing_old_is_loaded_after_a_reset(engine):
+    one = engine({"revision": "1", "enable_kv_events": True})
+    one.store()
+    one.manager.reset_cache()
+    assert one.load() == []
+    assert one.events() == [(False, KEYS), (True, KEYS)]
+
+
+def test_an_evicted_chunk_is_announced_fails_to_load_and_is_stored_again(engine, shared):
+    first, second = engine({"enable_kv_events": True}), engine({"keep": "0B"})
+    content, request = first.store(), second.request()
+    assert first.events() == [(False, KEYS)]
+    until(lambda: second.step() and {second.tier.lookup(key, request).name for key in KEYS} == {"HIT"}, "all are found")
+    with connect(shared["endpoint"]) as cache:
+        cache.evict_cache(first.tier._key(KEYS[3]))
+        cache.await_gone(first.tier._key(KEYS[3]))
+    assert second.load(request) == content[:3]
+    assert until(first.events, "the removal is announced") == [(True, KEYS[3:])]
+    first.store()
+    assert (first.events(), engine().load()) == ([(False, KEYS[3:])], content)
+
+
+def test_a_handoff_defers_only_its_own_request(engine):
+    first, second = engine(), engine({"handoff_wait": "600s"})
+    request = second.request()
+    second.tier.expect(request.req_id, KEYS)
+    assert second.load() == []
+    for _ in range(10):
+        assert second.lookup(request) == ["RETRY"] * 4
+        time.sleep(0.01)
+    assert first.store() == second.load(request)
+
+
+def test_the_scheduler_does_not_block_on_an_unreachable_cluster(engine, unreachable):
+    alone = engine({"endpoint": unreachable, "timeout": "2s"})
+    content = alone.store(KEYS[:2], wait=False)
+    assert alone.tier.has_pending_work()
+    assert alone.lookup(alone.request())[2:] == ["RETRY"] * 2
+    until(alone.step, "the failed store is reported")
+    assert alone.load() == content
+
+
+def test_the_connector_builds_its_identity_from_a_real_configuration(model, shared, tmp_path):
+    from vllm.config import KVTransferConfig
+    from vllm.engine.arg_utils import EngineArgs
+
+    from pinfold.engines.vllm import PinfoldConnector
+    from pinfold.engines.vllm.model import engine_identity
+
+    from .outside import make_model, transfer_config
+
+    def config(endpoint=shared["endpoint"], extra=None, **options):
+        transfer = KVTransferConfig(**transfer_config(endpoint, **extra or {}))
+        return EngineArgs(str(model), skip_tokenizer_init=True, kv_transfer_config=transfer, **options).create_engine_config()
+
+    def name(**options):
+        return engine_identity(config(**options), {}, model="", revision="", revision_file="").name
+
+    def drafted(seed):
+        draft = str(make_model(tmp_path / "draft", seed))
+        return name(speculative_config={"method": "draft_model", "model": draft, "num_speculative_tokens": 2})
+
+    names = [name(), drafted(1), drafted(2), name(load_format="safetensors"), name(quantization="fp8")]
+    assert len(set(names)) == len(names)
+    assert [name(max_model_len=512), drafted(1)] == names[:2]
+    for bad, message in ((config(""), "needs an endpoint"), (config(extra={"revison": "1"}), "did you mean 'revision'")):
+        with pytest.raises(ValueError, match=message):
+            PinfoldConnector(bad, None, None)
