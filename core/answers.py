@@ -11,6 +11,7 @@ from attrs import define
 from .commands import Spec
 from .errors import Refusal
 from .ids import Cause, CopyId, GroupId, HoldId, HoldKind, NodeName, Peer, Reason, Role, SessionId, State, Tier
+from .plain import added
 from .reports import TierFill
 
 
@@ -344,6 +345,7 @@ class GroupLine:
     tenant: str
     model: str
     prefix: str
+    model_revision: str = added("")
 
 
 @define

@@ -193,6 +193,8 @@ class Purge:
 
     tenant: str
     model: str = ""
+    revision: str = added("")
+    """Only this `Key.model_revision`. NAME also matches `NAME#VARIANT`."""
 
 
 @define
@@ -336,6 +338,8 @@ class ListGroups:
     node: NodeName = NodeName("")
     request: str = ""
     block: str = ""
+    revision: str = added("")
+    """Only this `Key.model_revision`. NAME also matches `NAME#VARIANT`."""
 
 
 @define

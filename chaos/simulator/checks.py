@@ -123,7 +123,7 @@ def whole_copies_are_taken_in(world: World, before: DirectoryState, after: Direc
             told = before.restored.get(member.machine.config.name)
             if copy is None or copy.condition is not Condition.VERIFIED or (told and told.revision == world.anew_at):
                 continue
-            if copy.spec.group not in after.groups and not is_old(before, copy.spec.key, copy_id.revision):
+            if copy.spec.group not in after.groups and not is_old(before, copy.spec, copy_id.revision):
                 raise broken("COPY-2", f"{member.address} was ordered to free the only copy, {copy_id}")
 
 

@@ -99,7 +99,7 @@ def _adopt(turn: Turn, place: NodeName, store: bool, entry: InventoryEntry) -> b
     assert spec is not None
     if entry.copy in state.group_of or not entry.manifest or creating.check_spec(turn.config, spec) is not None:
         return False
-    if purging.is_old(state, spec.key, entry.copy.revision):
+    if purging.is_old(state, spec, entry.copy.revision):
         return False
     group = state.groups.get(spec.group) or Group(spec.group, spec)
     role = REPLICA if group.state in READABLE and group.manifest == entry.manifest else AUTHORITATIVE

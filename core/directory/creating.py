@@ -64,7 +64,7 @@ def check(turn: Turn, session: SessionId, body: Create) -> Refusal | None:
         return refusal
     if turn.tenant not in ("", spec.key.tenant):
         return Refusal("Forbidden", f"the caller's key is for tenant {turn.tenant!r}", check="own_tenant")
-    if purging.is_closed(turn.state, spec.key):
+    if purging.is_closed(turn.state, spec):
         return Refusal("Leaving", "there is a purge", check="purged", retry_after_ms=turn.config.retry_after_ms)
     if body.node and body.node not in turn.state.nodes:
         return Refusal("UnknownNode", f"{body.node!r}", check="known_node")

@@ -1,4 +1,4 @@
-"""Purge: all groups of a tenant, or of one of its models, go to the last byte.
+"""Purge: all groups of a tenant, or of one of its models or revisions, go to the last byte.
 
     closing    a pass over all groups gives each of them up; meanwhile nobody begins a new one
     going      all have been given up. `last` is the revision at which that was so: a copy with no later id is old
@@ -15,10 +15,11 @@ from typing import Final
 
 from .. import effects
 from ..answers import ItemAnswer, PurgeAccepted
-from ..commands import Purge
+from ..commands import Purge, Spec
 from ..errors import Refusal
 from ..evolve import evolve
-from ..ids import GroupId, Key, NodeName, Reason
+from ..ids import GroupId, NodeName, Reason
+from ..selection import matches, models_of, revisions_of
 from . import moving
 from .indexes import ids_after
 from .ledger import NO_COPIES, happen, read_off
@@ -35,20 +36,21 @@ OF_TENANT: Final = 16
 """So many purges of models a tenant may have going on, so that there is room for those of others."""
 
 
-def name_of(tenant: str, model: str) -> str:
+def name_of(tenant: str, model: str, revision: str = "") -> str:
     """Short, however long these are: it is a key in the store."""
-    return blake2b(ascii((tenant, model)).encode("ascii"), digest_size=16, person=b"pinfold-purge-1").hexdigest()
+    selection = (tenant, model, revision) if revision else (tenant, model)
+    return blake2b(ascii(selection).encode("ascii"), digest_size=16, person=b"pinfold-purge-1").hexdigest()
 
 
 def purge(turn: Turn, body: Purge) -> ItemAnswer | Refusal:
     state, config = turn.state, turn.config
     if turn.tenant not in ("", body.tenant):
         return Refusal("Forbidden", f"the caller's key is for tenant {turn.tenant!r}", check="own_tenant")
-    if not body.tenant or len(body.tenant) + len(body.model) > config.key_chars_max:
+    if not body.tenant or len(body.tenant) + len(body.model) + len(body.revision) > config.key_chars_max:
         return Refusal("BadRequest", f"a purge needs a tenant, of at most {config.key_chars_max} characters", check="tenant")
-    name = name_of(body.tenant, body.model)
+    name = name_of(body.tenant, body.model, body.revision)
     going = [one for one in state.passes if turn.tenant and state.purges[one].tenant == turn.tenant]
-    if body.model and name not in going and len(going) >= OF_TENANT:
+    if (body.model or body.revision) and name not in going and len(going) >= OF_TENANT:
         return Refusal("TooManyRecords", f"{OF_TENANT} purges of this tenant are in progress", check="of_tenant")
     over = ""
     if name not in state.purges and len(state.purges) >= config.purges_max:
@@ -59,7 +61,7 @@ def purge(turn: Turn, body: Purge) -> ItemAnswer | Refusal:
     if over:
         del state.purges[over]
         turn.persist.append((effects.PURGES, over, None))
-    _put(turn, name, Purged(body.tenant, body.model))
+    _put(turn, name, Purged(body.tenant, body.model, revision=body.revision))
     state.passes[name] = START, False
     state.repair_at = turn.now  # the first pass begins at once
     turn.wake(turn.now)
@@ -72,20 +74,22 @@ def _put(turn: Turn, name: str, purged: Purged) -> None:
     turn.persist.append((effects.PURGES, name, purged))
 
 
-def _of(state: DirectoryState, key: Key) -> list[Purged]:
+def _of(state: DirectoryState, spec: Spec) -> list[Purged]:
     """Those that are about this group."""
-    names = (name_of(key.tenant, ""), name_of(key.tenant, key.model)) if state.purges else ()
+    if not state.purges:
+        return []
+    names = [name_of(spec.key.tenant, model, revision) for model in models_of(spec) for revision in revisions_of(spec)]
     return [state.purges[name] for name in names if name in state.purges]
 
 
-def is_closed(state: DirectoryState, key: Key) -> bool:
+def is_closed(state: DirectoryState, spec: Spec) -> bool:
     """May nobody begin such a group now?"""
-    return any(not purged.last for purged in _of(state, key))
+    return any(not purged.last for purged in _of(state, spec))
 
 
-def is_old(state: DirectoryState, key: Key, revision: int) -> bool:
+def is_old(state: DirectoryState, spec: Spec, revision: int) -> bool:
     """Was a copy with this revision in its id of a group that was purged?"""
-    return any(not purged.last or revision <= purged.last for purged in _of(state, key))
+    return any(not purged.last or revision <= purged.last for purged in _of(state, spec))
 
 
 def go_on(turn: Turn, begins: bool) -> None:
@@ -104,8 +108,7 @@ def go_on(turn: Turn, begins: bool) -> None:
 
 def _give_up(turn: Turn, group: Group, purged: Purged) -> bool:
     """Evict a group, or let it leave as soon as nobody writes or holds it. Is there anything old of it?"""
-    key = group.spec.key
-    if key.tenant != purged.tenant or purged.model not in ("", key.model):
+    if group.spec.key.tenant != purged.tenant or not matches(group.spec, purged.model, purged.revision):
         return False
     if not purged.last and not group.leaving:
         if moving.evict(turn, group, Reason.EVICTED) is None:

@@ -22,6 +22,7 @@ from ..answers import (
 from ..commands import Await, Describe, ListGroups, Locate, Status
 from ..errors import Refusal
 from ..ids import NO_COPY, CopyId, GroupId, NodeName, Peer, Reason, Role, State, Tier
+from ..selection import matches
 from . import capacity, pinning, table
 from .holds import find, line_of
 from .indexes import drop_from, ids_after
@@ -111,7 +112,7 @@ def _passes(turn: Turn, group: Group, event: ListGroups) -> bool:
     key = group.spec.key
     if turn.tenant not in ("", key.tenant):
         return False
-    if event.tenant not in ("", key.tenant) or event.model not in ("", key.model):
+    if event.tenant not in ("", key.tenant) or not matches(group.spec, event.model, event.revision):
         return False
     if event.request not in ("", group.spec.request) or (event.block and event.block not in group.spec.block_ids):
         return False
@@ -130,6 +131,7 @@ def _group_line(turn: Turn, group: Group) -> GroupLine:
         group.id, group.state, group.epoch, group.version, node, tier,
         len(copies), sum(state.pinned.get(copy.id, 0) for copy in copies), state.referred.get(group.id, 0),
         group.spec.size_bytes, len(group.spec.sizes), key.tenant, key.model, key.prefix,
+        key.model_revision,
     )  # fmt: skip
 
 

@@ -260,6 +260,7 @@ def pages(caller: Caller, limit: int, **filters: Any) -> Iterator[answers.GroupL
 @click.command()
 @click.option("--tenant", default="", help="Filter by tenant.")
 @click.option("--model", default="", help="Filter by model.")
+@click.option("--revision", default="", help="Filter by model revision. NAME also matches NAME#VARIANT.")
 @click.option("--node", default="", help="Filter by node or shared store.")
 @click.option("--request", default="", help="Filter by request ID.")
 @click.option("--block", default="", help="Filter by block ID.")
@@ -277,7 +278,7 @@ def group_line(line: answers.GroupLine) -> str:
     """One group for people."""
     where = f"{line.node or '-'}/{line.tier.name if line.node else '-'}"
     holds = f"pins {line.pins} refs {line.refs}"
-    what = f"{line.size_bytes:>10} B  epoch {line.epoch}  {holds}  {line.tenant} {line.model}"
+    what = f"{line.size_bytes:>10} B  epoch {line.epoch}  {holds}  {line.tenant} {line.model} {line.model_revision}".rstrip()
     return f"{line.group.hex()}  {line.state.name:13}  {where:16}  {what}"
 
 

@@ -76,19 +76,23 @@ def _settled(caller: Caller, accepted: answers.MoveAccepted) -> str:
 @click.argument("group", required=False, type=GROUP)
 @click.option("--tenant", default="", help="Purge all groups of this tenant, however long that takes.")
 @click.option("--model", default="", help="With --tenant: purge only this model.")
+@click.option("--revision", help="With --tenant: purge only this model revision. NAME also matches NAME#VARIANT.")
 @click.option("--defer", is_flag=True, help="If the group is held or being written, refuse new holds and evict it afterwards.")
 @EPOCH
 @WAIT
 @shared
 @pass_given
 def evict(
-    given: Given, group: GroupId | None, tenant: str, model: str, defer: bool, expected_epoch: int, wait: bool
+    given: Given, group: GroupId | None, tenant: str, model: str, defer: bool, expected_epoch: int, wait: bool,
+    revision: str | None,
 ) -> None:  # fmt: skip
     """Evict a group, or purge a tenant."""
-    if (group is None) is not bool(tenant) or (model and not tenant):
-        raise click.UsageError("pass either a group, or --tenant with an optional --model")
+    if (group is None) is not bool(tenant) or ((model or revision) and not tenant):
+        raise click.UsageError("pass either a group, or --tenant with an optional --model and --revision")
+    if revision == "":  # an unset shell variable must not purge every revision
+        raise click.UsageError("--revision must not be empty")
     if group is None:
-        _purge(given, tenant, model, wait)
+        _purge(given, tenant, model, revision or "", wait)
         return
     with Caller(given) as caller:
         accepted: answers.EvictAccepted = caller.do(commands.Evict(group, expected_epoch, defer))
@@ -99,16 +103,17 @@ def evict(
     given.data({"group": group, "outcome": outcome, "epoch": accepted.epoch}, lambda: [f"{group.hex()} {outcome}"])
 
 
-def _purge(given: Given, tenant: str, model: str, wait: bool) -> None:
+def _purge(given: Given, tenant: str, model: str, revision: str, wait: bool) -> None:
     """Waits for the last byte, and not only for as long as --timeout."""
     outcome = "evicting"
     with Caller(given) as caller:
-        accepted: answers.PurgeAccepted = caller.do(commands.Purge(tenant, model))
+        accepted: answers.PurgeAccepted = caller.do(commands.Purge(tenant, model, revision))
         query = commands.Await(caller.config.client, "", "purged", node=NodeName(accepted.purge))
         while wait and outcome != "purged":
             awaited: answers.Awaited = caller.ask(query)
             outcome = awaited.outcome
-    given.data({"tenant": tenant, "model": model, "outcome": outcome}, lambda: [f"{tenant} {model} {outcome}"])
+    document = {"tenant": tenant, "model": model, "revision": revision, "outcome": outcome}
+    given.data(document, lambda: [f"{tenant} {model}{revision and '@'}{revision} {outcome}"])
 
 
 @click.command()

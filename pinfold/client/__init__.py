@@ -476,10 +476,10 @@ class Connection(Base):
         """Start moving all groups off a node (see `await_drained`). With `on=False`, return the node to service."""
         return self._run(calls.do(c.Drain(NodeName(node), on), a.DrainAccepted), timeout_ms)
 
-    def purge(self, tenant: str, model: str = "", *, timeout_ms: int = 0) -> a.PurgeAccepted:
-        """Evict all groups of a tenant or of one of its models, even if being written, held or unreachable. See
-        `await_purged`."""
-        return self._run(calls.do(c.Purge(tenant, model), a.PurgeAccepted), timeout_ms)
+    def purge(self, tenant: str, model: str = "", *, revision: str = "", timeout_ms: int = 0) -> a.PurgeAccepted:
+        """Evict all groups of a tenant, or those of one model or revision, even if being written, held or unreachable. The
+        revision NAME also matches `NAME#VARIANT`. See `await_purged`."""
+        return self._run(calls.do(c.Purge(tenant, model, revision), a.PurgeAccepted), timeout_ms)
 
     # ---- waiting: until it has happened, or `timeout_ms` (`outcome` "timeout") ------------------------------------
 
@@ -511,11 +511,11 @@ class Connection(Base):
 
     def list_groups(
         self, *, after: Group = b"", limit: int = 100, tenant: str = "", model: str = "", node: str = "", request: str = "",
-        block: str = "", timeout_ms: int = 0,
+        block: str = "", revision: str = "", timeout_ms: int = 0,
     ) -> a.Listed:  # fmt: skip
         """Return a page of groups in ID order. While the result's `more` is true, pass its `last` as `after` for the next page. A
         filtered page may be empty even though more pages follow."""
-        return self._run(calls.list_groups(after, limit, tenant, model, node, request, block), timeout_ms)
+        return self._run(calls.list_groups(after, limit, tenant, model, node, request, block, revision), timeout_ms)
 
     def status(self, *, timeout_ms: int = 0) -> a.StatusReport:
         """Return the directory's view of nodes, sessions, capacity usage and counters."""

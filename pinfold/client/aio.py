@@ -298,8 +298,8 @@ class AsyncConnection(Base):
     async def await_drained(self, node: str, *, timeout_ms: int = 0) -> a.Awaited:
         return await self._run(calls.await_("drained", node=node), timeout_ms)
 
-    async def purge(self, tenant: str, model: str = "", *, timeout_ms: int = 0) -> a.PurgeAccepted:
-        return await self._run(calls.do(c.Purge(tenant, model), a.PurgeAccepted), timeout_ms)
+    async def purge(self, tenant: str, model: str = "", *, revision: str = "", timeout_ms: int = 0) -> a.PurgeAccepted:
+        return await self._run(calls.do(c.Purge(tenant, model, revision), a.PurgeAccepted), timeout_ms)
 
     async def await_purged(self, purge: str, *, timeout_ms: int = 0) -> a.Awaited:
         return await self._run(calls.await_("purged", node=purge), timeout_ms)
@@ -311,9 +311,9 @@ class AsyncConnection(Base):
 
     async def list_groups(
         self, *, after: Group = b"", limit: int = 100, tenant: str = "", model: str = "", node: str = "", request: str = "",
-        block: str = "", timeout_ms: int = 0,
+        block: str = "", revision: str = "", timeout_ms: int = 0,
     ) -> a.Listed:  # fmt: skip
-        return await self._run(calls.list_groups(after, limit, tenant, model, node, request, block), timeout_ms)
+        return await self._run(calls.list_groups(after, limit, tenant, model, node, request, block, revision), timeout_ms)
 
     async def status(self, *, timeout_ms: int = 0) -> a.StatusReport:
         return await self._run(calls.ask(c.Status(calls.NOBODY, ""), a.StatusReport), timeout_ms)

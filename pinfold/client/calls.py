@@ -166,8 +166,10 @@ def await_(want: str, *, group: Group = b"", copy: CopyId = NO_COPY, node: str =
     return ask(c.Await(NOBODY, "", want, id_of(group), copy, NodeName(node)), a.Awaited)
 
 
-def list_groups(after: Group, limit: int, tenant: str, model: str, node: str, request: str, block: str) -> Request[a.Listed]:
-    query = c.ListGroups(NOBODY, "", id_of(after), limit, tenant, model, NodeName(node), request, block)
+def list_groups(
+    after: Group, limit: int, tenant: str, model: str, node: str, request: str, block: str, revision: str = ""
+) -> Request[a.Listed]:
+    query = c.ListGroups(NOBODY, "", id_of(after), limit, tenant, model, NodeName(node), request, block, revision)
     return ask(query, a.Listed)
 
 

@@ -66,3 +66,23 @@ def test_nothing_is_left_of_what_was_begun_before(store: str, capfd: pytest.Capt
         assert cli("evict", "--tenant", "t").data["outcome"] == "purged"
         assert len(files(cluster)) == 1, "the other tenant's"
         assert "pass either a group" in cli("evict", code=2).err
+
+
+def test_one_revision_is_listed_and_purged_across_a_restart(capfd):
+    revisions = ["v1", "v1#tp1", "v1#tp2", "v10#tp1", "v2#v1"]
+    with small("n1") as cluster, pinfold.connect(cluster.endpoint) as cache:
+        cli = in_process(capfd, ("--endpoints", cluster.endpoint, "--json"))
+
+        def listed(*filters):
+            return sorted(group["model_revision"] for group in cli("ls", *filters).data["groups"])
+
+        for revision in revisions:
+            cache.put_cache(pinfold.Key("t", "local", revision, pinfold.Layout(), "p", 1), [BLOCK], request="model:/ckpt")
+        assert listed("--model", "/ckpt", "--revision", "v1") == revisions[:3]
+        assert "must not be empty" in cli("evict", "--tenant", "t", "--revision", "", code=2).err
+        cache.purge("t", revision="v1#tp2")
+        cluster.kill("directory")
+        cluster.restart("directory")
+        until(lambda: listed("--revision", "v1") == revisions[:2], "one variant is purged")
+        assert cli("evict", "--tenant", "t", "--model", "/ckpt", "--revision", "v1").data["outcome"] == "purged"
+        assert listed() == revisions[3:]

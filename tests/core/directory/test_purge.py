@@ -241,3 +241,16 @@ def test_what_a_store_has_and_no_record_knows_goes_before_the_end_is_told() -> N
     assert outcome(world, name) == "timeout"
     scan()
     assert outcome(world, name) == "purged"
+
+
+def test_a_purge_of_a_revision_closes_and_evicts_only_that_revision():
+    world = World()
+    world.put("A")
+    world.do(c.Purge("t", revision="another"))
+    world.put("B")
+    world.advance(1_000)
+    assert world.is_in("A", State.LOCAL)
+    world.do(c.Purge("t", revision=spec_of("A").key.model_revision))
+    assert world.refused(c.Create(spec_of("C")), "Leaving").check == "purged"
+    world.advance(1_000)
+    assert world.is_in("A", State.EVICTING)
