@@ -29,6 +29,8 @@ nav:
       - docs/engines/vllm.md
       - docs/engines/lmcache.md
       - docs/engines/sglang.md
+      - docs/engines/identity.md
+      - docs/engines/weight-updates.md
   - Operations:
       - docs/operations/deployment.md
       - docs/operations/capacity.md

@@ -136,7 +136,7 @@ class PinfoldL2Adapter(L2AdapterInterface):
         size_bytes = sum(get_size_bytes(layout.shapes, layout.dtypes) for layout in wanted)
         keys = [self._key(chunk, layout.shapes, layout.dtypes) for chunk, layout in zip(chunks, wanted, strict=True)]
         self._chunks.begin(request)
-        there = self._chunks.find(keys, size_bytes, request)
+        there = self._chunks.find(keys, size_bytes, request, chain=len({chunk.object_group_id for chunk in chunks}) == 1)
         if any(there):
             with self._lock:
                 self._left[request] = sum(there)

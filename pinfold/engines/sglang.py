@@ -92,7 +92,9 @@ class PinfoldStorage(HiCacheStorage):
 
     def batch_exists(self, keys: list[str], extra_info: Any = None) -> int:
         """The number of leading pages that are cached."""
-        there = self._chunks.find(list(map(self._key, keys)), 0)
+        if prefix := _prefix(extra_info):
+            self._chunks.use(list(map(self._key, prefix + keys)))
+        there = self._chunks.find(list(map(self._key, keys)), 0, chain=not prefix)
         return [*there, False].index(False)
 
     def exists(self, key: str) -> bool:
@@ -105,7 +107,7 @@ class PinfoldStorage(HiCacheStorage):
         pages = self.batch_exists(keys, extra_info)
         hits, lengths = {"kv": pages}, list(range(1, pages + 1))
         for transfer in pool_transfers or ():
-            found = self._chunks.find([self._key(key, transfer.name) for key in keys[:pages]], 0)
+            found = self._chunks.find([self._key(key, transfer.name) for key in keys[:pages]], 0, chain=False)
             needed = max(1, len(transfer.keys or ())) if transfer.hit_policy == PoolHitPolicy.TRAILING_PAGES else pages
             runs = list(accumulate(found, lambda run, hit: run + 1 if hit else 0, initial=0))
             usable = {length for length, run in enumerate(runs) if run >= min(length, needed)}
@@ -141,6 +143,7 @@ class PinfoldStorage(HiCacheStorage):
         return [(self._key(key), memory[at * self._parts : (at + 1) * self._parts]) for at, key in enumerate(keys)]
 
     def batch_set_v1(self, keys: list[str], host_indices: Any, extra_info: Any = None) -> list[bool]:
+        self._chunks.link(list(map(self._key, _prefix(extra_info)[-1:] + keys)))
         return self._chunks.store(self._pages(keys, host_indices))
 
     def batch_get_v1(self, keys: list[str], host_indices: Any, extra_info: Any = None) -> list[bool]:
@@ -149,6 +152,7 @@ class PinfoldStorage(HiCacheStorage):
     # ---- through pages of their own, which SGLang copies -------------------------------------------------------------
 
     def batch_set(self, keys: list[str], values: Any = None, target_locations: Any = None, target_sizes: Any = None) -> bool:
+        self._chunks.link(list(map(self._key, keys)))
         pages = [page.contiguous() for page in values]
         return all(self._chunks.store([(self._key(key), [flat(page)]) for key, page in zip(keys, pages, strict=True)]))
 
@@ -165,6 +169,11 @@ class PinfoldStorage(HiCacheStorage):
     def close(self) -> None:
         log.info("pinfold: pages by outcome: %s", dict(self._chunks.take_counts()))
         self._chunks.close()
+
+
+def _prefix(extra_info: Any) -> list[str]:
+    """The pages before those of a call. SGLang passes them only with `hicache_storage_pass_prefix_keys`."""
+    return list(getattr(extra_info, "prefix_keys", None) or ())
 
 
 def _pool_parts(pool: Any) -> dict[str, Any]:

@@ -207,6 +207,19 @@ def test_lora_adapters_are_identified_by_content(start, tmp_path):
     assert [with_adapter(seed).batch_exists(KEYS) for seed in (2, 1)] == [0, PAGES]
 
 
+def test_pages_are_linked_to_the_prefix_that_sglang_has_itself(start, shared):
+    import torch
+    from sglang.srt.mem_cache.hicache_storage import HiCacheStorageExtraInfo
+
+    storage, info = fill(start(), KEYS[:2]), HiCacheStorageExtraInfo(prefix_keys=KEYS[:2])
+    assert storage.batch_set_v1(KEYS[2:4], torch.arange(2 * PAGE), info) == [True] * 2
+    with connect(shared["endpoint"]) as client:
+        records = [client.describe(storage._key(key)) for key in KEYS[:4]]
+        assert [each.spec.parent for each in records[1:]] == [each.spec.group for each in records[:-1]]
+        assert storage.batch_exists(KEYS[2:], info) == 2
+        assert client.describe(storage._key(KEYS[0])).access_count > records[0].access_count
+
+
 def test_only_replicated_ranks_share(start):
     first = fill(start(place={"is_mla_model": True, "tp_size": 2}))
     second = {"is_mla_model": True, "tp_size": 2, "tp_rank": 1}

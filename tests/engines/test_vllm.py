@@ -15,9 +15,9 @@ import pytest
 
 from pinfold import CallFailed, Connection, Key, Layout, connect
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
+from tests.engines.forked import engine, prompt_of
 from tests.running import until
 
-from tests.engines.forked import engine, prompt_of
 from .outside import SLOW, judged, needs
 
 pytestmark = needs("vllm")
@@ -85,6 +85,9 @@ def test_a_handoff_is_exact_and_survives_the_death_of_the_prefill_engine(cluster
         first.settle()
         answer = second.ask(PROMPT, params=ticket)
         assert (answer["cached"], answer) == (ALL, first.ask(PROMPT)), "as from vLLM's own prefix cache, bit for bit"
+        with connect(cluster.endpoint) as cache:
+            specs = [cache.describe(line.group).spec for line in cache.list_groups().groups]
+        assert len({spec.parent for spec in specs} & {spec.group for spec in specs}) == 2, "the three chunks form a chain"
         ticket = first.ask(prompt_of(6), **PREFILL)["params"]
         first.kill()
         begun = time.monotonic()

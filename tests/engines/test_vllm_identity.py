@@ -6,9 +6,9 @@ import pytest
 
 from pinfold import connect
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
+from tests.engines.forked import engine, prompt_of
 from tests.running import until
 
-from tests.engines.forked import engine, prompt_of
 from .outside import SLOW, make_lora, make_model, needs
 
 pytestmark = needs("vllm")

@@ -7,9 +7,9 @@ from pathlib import Path
 from urllib.request import urlopen
 
 from pinfold import connect
+from tests.engines.forked import prompt_of
 from tests.running import until
 
-from tests.engines.forked import prompt_of
 from .outside import ROOT, SLOW, ask, needs, routed, serving
 
 pytestmark = needs("vllm")
@@ -35,7 +35,8 @@ def test_two_servers_share_a_prompt_and_hand_off_prefills(cluster):
         with urlopen(f"{other}/metrics", timeout=60) as metrics:
             assert 'outcome="loaded"} 2.0' in metrics.read().decode()
         with routed([other], prefill=[one]) as url:
-            assert [cached(ask(url, MODEL, prompt_of(seed, 260), 1)) for seed in range(20)] == [256] * 20
+            whole = [768, 512] + [256] * 18
+            assert [cached(ask(url, MODEL, prompt_of(seed, tokens + 4), 1)) for seed, tokens in enumerate(whole)] == whole
             process.kill()
             assert cached(ask(url, MODEL, prompt_of(20, 260), 1)) == 0
     assert pools() <= before

@@ -163,7 +163,7 @@ def test_the_scheduler_does_not_block_on_an_unreachable_cluster(engine, unreacha
     assert alone.load() == content
 
 
-def test_the_connector_builds_its_identity_from_a_real_configuration(model, shared, tmp_path):
+def test_the_connector_builds_its_identity_from_a_real_configuration(model, shared, tmp_path, monkeypatch):
     from vllm.config import KVTransferConfig
     from vllm.engine.arg_utils import EngineArgs
 
@@ -171,6 +171,8 @@ def test_the_connector_builds_its_identity_from_a_real_configuration(model, shar
     from pinfold.engines.vllm.model import engine_identity
 
     from .outside import make_model, transfer_config
+
+    monkeypatch.setattr("vllm.triton_utils.HAS_TRITON", True)  # vLLM 0.35 insists on it; no kernel runs here
 
     def config(endpoint=shared["endpoint"], extra=None, **options):
         transfer = KVTransferConfig(**transfer_config(endpoint, **extra or {}))

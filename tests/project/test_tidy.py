@@ -64,7 +64,7 @@ LIGHT = {"attr", "attrs"}
 
 # A library whose one module is a family: click is the grammar of the command line, and the command line is many commands.
 # What is not in that folder stays free of it.
-FAMILIES = {"click": "pinfold/cli/"}
+FAMILIES = {"vllm": "pinfold/engines/vllm/", "click": "pinfold/cli/"}
 
 # A distribution whose import name is another one.
 IMPORT_NAMES = {"pyzmq": "zmq", "prometheus-client": "prometheus_client", "opentelemetry-api": "opentelemetry"}

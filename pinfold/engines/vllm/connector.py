@@ -51,21 +51,24 @@ class PinfoldConnector(OffloadingConnector):
         super().on_new_request(request)
         if request.lora_request is not None:
             self._tier.set_adapter(request.request_id, partial(self._adapters.fingerprint, request.lora_request))
+        chains = self._chains(request)
+        for chain in chains:
+            self._tier.use(request.request_id, chain)
         ticket = (request.kv_transfer_params or {}).get(TICKET)
         if ticket == "@".join(self._tier.identity.name):
-            self._tier.expect(request.request_id, self._prompt_keys(request))
+            self._tier.expect(request.request_id, [key for chain in chains for key in chain])
         elif ticket is not None:
             log.warning_once("pinfold: ignoring a hand-off from an engine with another identity; compare their logs")
 
-    def _prompt_keys(self, request: Any) -> list[Any]:
-        """The chunks that a prefill is certain to store. Of a sliding window or a recurrent state, that is only the last."""
-        keys: list[Any] = []
+    def _chains(self, request: Any) -> list[list[Any]]:
+        """For each KV cache group, the chunks that restore the prompt. Of a window or a recurrent state, only the last."""
+        chains = []
         for group in self.scheduler.config.kv_group_configs:
             hashes = request.block_hashes[group.hashes_per_chunk - 1 :: group.hashes_per_chunk]
             if group.sliding_window_size_in_chunks is not None:
                 hashes = hashes[: (request.num_prompt_tokens - 1) // group.tokens_per_chunk][-1:]
-            keys += [make_offload_key(each, group.group_idx) for each in hashes]
-        return keys
+            chains.append([make_offload_key(each, group.group_idx) for each in hashes])
+        return chains
 
     def request_finished(self, request: Any, block_ids: Any) -> tuple[bool, Any]:
         return self._with_ticket(request, *super().request_finished(request, block_ids))

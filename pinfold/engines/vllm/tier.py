@@ -116,7 +116,7 @@ class PinfoldTier(SecondaryTierManager):
         self._finder = Finder(self)
         self._adapters: dict[str, Callable[[], str | None]] = {}
         self._handoffs: dict[str, Handoff] = {}
-        self._poller = ThreadPoolExecutor(1, "pinfold-handoff")  # polls must not queue behind transfers
+        self._poller = ThreadPoolExecutor(1, "pinfold-lookup")  # lookups must not queue behind transfers
         self._events = deque[Any]()
         self._announced: Inventory | None = None
         if enable_kv_events and offloading_spec.kv_events_config.enable_kv_cache_events:
@@ -134,6 +134,12 @@ class PinfoldTier(SecondaryTierManager):
     def set_adapter(self, request: str, fingerprint: Callable[[], str | None]) -> None:
         """Register a request's LoRA adapter. `fingerprint` is called for every transfer, because the files can change."""
         self._adapters[request] = fingerprint
+
+    def use(self, request: str, keys: Sequence[Any]) -> None:
+        """Report a prompt's whole chain. vLLM never looks up the part that it has itself, which would be evicted as unused."""
+        if chain := self._keys(keys, request):
+            self._chunks.link(chain)
+            self._poller.submit(self._chunks.use, chain)
 
     def expect(self, request: str, keys: Sequence[Any]) -> None:
         """Defer a request's lookups until these chunks are stored, for at most `handoff_wait`."""
@@ -155,7 +161,8 @@ class PinfoldTier(SecondaryTierManager):
     def find(self, keys: Sequence[Any], request: str) -> list[bool]:
         """Runs in the thread of the `Finder`."""
         named = self._keys(keys, request)
-        return self._chunks.find(named, len(keys) * self.block_size_bytes, request) if named else [False] * len(keys)
+        chain = self._standalone and len(self._offloading_spec.config.groups) == 1  # the connector calls `use` instead
+        return self._chunks.find(named, len(keys) * self.block_size_bytes, request, chain=chain) if named else [False] * len(keys)
 
     def on_new_request(self, req_context: Any) -> Any:
         """Ask for all of a request's chunks, not only new ones: the cluster may have lost some that the engine still has."""
