@@ -20,29 +20,29 @@ from .turn import Turn
 
 WAIT_MS: Final = 200
 """The longest deferral, below the client's retry interval. The command is then applied with the space that there is."""
-Plan = dict[GroupId | None, tuple[NodeName, GroupId | None]]
-"""Each new group's node, and the cached group that its run extends."""
+Plan = dict[GroupId | None, NodeName]
 
 
 def admit(turn: Turn, command: Command) -> Command | None:
     """The session's next command with its groups placed, or None if it is deferred."""
     state, body = turn.state, command.body
     items = list(body.items) if isinstance(body, Batch) else [body]
-    if len(items) > turn.config.batch_items:
+    puts = {at: item for at, item in enumerate(items) if type(item) is Create and item.wait}
+    if not puts or len(items) > turn.config.batch_items:
         return command
+    parents = tuple([put.spec.parent for put in puts.values() if put.spec.parent and put.spec.parent in state.groups])
+    _protect(turn, parents, 1)
     claims: dict[NodeName, int] = {}
     planned: Plan = {}
     tenants: dict[str, int] = {}
-    for at, item in enumerate(items):
-        if type(item) is Create and item.wait and (node := _place(turn, command.session, item, planned, tenants)):
+    for at, item in puts.items():
+        if node := _place(turn, command.session, item, planned, tenants):
             items[at] = evolve(item, node=node)
             slots = item.spec.slots
             add(claims, node, slots)
             add(state.claimed, node, slots)
-    if not claims:
-        return command
     command = evolve(command, body=Batch(tuple(items)) if isinstance(body, Batch) else items[0])
-    state.deferred[command.session] = Deferred((command,), tuple(claims.items()), turn.tenant, turn.now + WAIT_MS)
+    state.deferred[command.session] = Deferred((command,), tuple(claims.items()), turn.tenant, turn.now + WAIT_MS, parents)
     if all(_fits(turn, node, state.claimed[node]) for node in claims):
         return _release(turn, command.session).commands[0]
     turn.count("puts_deferred", len(planned))
@@ -59,7 +59,7 @@ def _place(turn: Turn, session: SessionId, item: Create, planned: Plan, tenants:
     if spec.group in planned or creating.check(turn, session, item) is not None:
         return placement.NONE
     slots, tenant, after = spec.slots, spec.key.tenant, spec.parent or item.beside
-    home, extended = planned.get(after) or (placement.home_of(turn, after), spec.parent)
+    home = planned.get(after) or placement.home_of(turn, after)
     node = placement.choose(
         turn, slots, wish=item.node, home=home, host=item.host, avoid=(item.avoid,), evicting=True, planned=len(planned)
     )
@@ -68,8 +68,8 @@ def _place(turn: Turn, session: SessionId, item: Create, planned: Plan, tenants:
             return placement.NONE
         add(tenants, tenant, slots)
     if node:
-        eviction.free_for(turn, node, slots, extended)
-        planned[spec.group] = (node, extended)
+        eviction.free_for(turn, node, slots)
+        planned[spec.group] = node
     return node
 
 
@@ -105,4 +105,11 @@ def _release(turn: Turn, session: SessionId) -> Deferred:
     waiting = turn.state.deferred.pop(session)
     for node, slots in waiting.claims:
         add(turn.state.claimed, node, -slots)
+    _protect(turn, waiting.parents, -1)
     return waiting
+
+
+def _protect(turn: Turn, parents: tuple[GroupId, ...], more: int) -> None:
+    for parent in parents:
+        add(turn.state.extending, parent, more)
+        turn.state.unranked[parent] = None

@@ -9,7 +9,7 @@ from ..commands import Create, Spec
 from ..errors import Refusal
 from ..evolve import evolve
 from ..ids import INCOMING, WRITING, CopyId, HoldId, HoldKind, NodeName, Peer, Reason, SessionId, group_id, shard_of
-from . import capacity, holds, moving, pinning, placement, purging, queries, usage
+from . import capacity, eviction, holds, moving, pinning, placement, purging, queries, usage
 from .indexes import enter_order, index, unindex
 from .ledger import copy_in, happen, read_off, why_not
 from .rows import NOWHERE, Known
@@ -73,6 +73,8 @@ def check(turn: Turn, session: SessionId, body: Create) -> Refusal | None:
         meta = turn.state.meta
         if shard_of(spec.group, meta.shards) != meta.shard:
             return Refusal("WrongShard", f"the group is of shard {shard_of(spec.group, meta.shards)}", check="own_shard")
+        if eviction.would_cut_its_chain(turn, spec):
+            return Refusal("TooLarge", "the prompt is longer than the cache or the quota; its start is kept", check="chain_fits")
         if capacity.is_crowded(turn):
             return Refusal("TooManyRecords", f"{turn.config.groups_max} groups", check="groups_max")
     elif (group.spec.key, group.spec.sizes, group.spec.checksum) != (spec.key, spec.sizes, spec.checksum):
@@ -144,8 +146,6 @@ def _reserve(turn: Turn, session: SessionId, hold: HoldId, body: Create, group: 
         where = capacity.everywhere(turn, slots, body.node)
         return capacity.too_large(turn, slots, NodeName("")) or capacity.wanted(turn, refusal, slots, where)
     state.last_placed = place
-    if spec.ttl_ms > 0:
-        turn.wake(turn.now + spec.ttl_ms)
     if spec.parent is not None and len(state.copies.get(spec.parent, ())) == 1 and placement.is_common_head(state, spec.parent):
         state.common_heads[spec.parent] = None
         turn.wake(turn.now)

@@ -9,12 +9,13 @@ from __future__ import annotations
 from itertools import islice
 from typing import Final
 
-from ..ids import LOCAL, REPLICA, Cause, GroupId, NodeName, Reason
+from ..commands import Spec
+from ..ids import LOCAL, REPLICA, Cause, NodeName, Reason
 from . import capacity, moving, policies, quotas, ranking
 from .capacity import IN_VAIN
 from .ledger import copy_in, happen, read_off
 from .ranking import EXPIRY, TAIL
-from .state import Copy, Group
+from .state import UNUSED, Copy, Group
 from .table import On
 from .turn import Turn
 
@@ -121,7 +122,7 @@ def _relieve(turn: Turn, place: NodeName, slots: int) -> bool:
     return True
 
 
-def free_for(turn: Turn, node: NodeName, slots: int, parent: GroupId | None = None) -> None:
+def free_for(turn: Turn, node: NodeName, slots: int) -> None:
     """Evict now so that `slots` more fit below a node's high watermark; ticks continue to the low one. Spills in flight are
     not waited for."""
     missing = capacity.shortage(turn, node, slots)
@@ -130,12 +131,32 @@ def free_for(turn: Turn, node: NodeName, slots: int, parent: GroupId | None = No
         return
     turn.state.easing[node] = True
     turn.wake(turn.now)
-    for count, rank in enumerate(ranking.victims(turn, node, parent)):
-        if missing <= 0 and (rank[0] != TAIL or rank[-1] == parent or count >= turn.config.housekeeping_items):
+    for count, rank in enumerate(ranking.victims(turn, node)):
+        if missing <= 0 and (rank[0] != TAIL or count >= turn.config.housekeeping_items):
             break
         excess, missing = excess - rank[-2], missing - rank[-2]
         if not _drop(turn, turn.state.groups[rank[-1]], node) or excess <= 0:
             break
+
+
+def would_cut_its_chain(turn: Turn, spec: Spec) -> bool:
+    """Is this a chunk of a chain that fills the cache or its quota, so that storing it would evict its own prefix?"""
+    state, config = turn.state, turn.config
+    touch, _, position, *_ = state.announced.get(spec.group, UNUSED)
+    slots, tenant = spec.slots, spec.key.tenant
+    length = (position + 1) * slots * 1000 if position else 0
+    if 0 < quotas.quota_of(config, tenant) * config.high < length and tenant in state.taken:
+        ranks = [ranking.lowest(turn, (place, tenant)) for place in state.copies_at]
+    elif length > capacity.capacity_of(turn, state.last_placed) * config.low and not (config.spill and config.stores):
+        nodes = [node for node in state.nodes.values() if capacity.usable(turn, node.name)]
+        if not nodes or length <= sum([node.capacity for node in nodes]) * config.low:
+            return False
+        if any(capacity.above_watermark(turn, node.name, slots) <= 0 for node in nodes):
+            return False
+        ranks = [ranking.lowest(turn, node.name) for node in nodes]
+    else:
+        return False
+    return all(rank is None or state.access.get(rank[-1], UNUSED)[0] > touch for rank in ranks)
 
 
 def drop_lowest(turn: Turn, place: NodeName) -> bool:

@@ -197,6 +197,8 @@ def _swap(turn: Turn, before: tuple[Copy, ...], after: Group, listed: tuple[Copy
         count_group(state, was, before, -1)
     count_group(state, after, listed, 1)
     state.unranked[group] = None
+    if after.spec.ttl_ms > 0:
+        turn.wake(turn.now + after.spec.ttl_ms)
     state.groups[group] = after
     state.copies[group] = listed
     turn.persist.append((effects.GROUPS, group, GroupRecord(after, listed, state.last_used.get(group, 0))))

@@ -83,7 +83,7 @@ def _is_near(state: DirectoryState, view: PlaceView, best: PlaceView, slack: int
     if not view.full or not best.full:
         return not view.full
     age = len(state.groups)
-    return view.victim <= max(best.victim, state.placed - age) + age // slack
+    return view.victim < END_OF_TIME and view.victim <= max(best.victim, state.placed - age) + age // slack
 
 
 def _accepts(turn: Turn, name: NodeName, slots: int, evicting: bool) -> bool:
@@ -104,4 +104,6 @@ def _view(turn: Turn, name: NodeName, slots: int, home: NodeName) -> PlaceView:
     full = (used + slots) * 1000 > (high if name == home else low) * limit
     rank = ranking.lowest(turn, name) if full else None
     victim = state.access.get(rank[-1], UNUSED)[3] if rank is not None and rank[0] == ranking.TAIL else END_OF_TIME
+    if victim == END_OF_TIME:  # without a tail to evict, the emptiest node is the best
+        victim += (used - state.leaving.get(name, 0) + slots) * 1000 // max(1, limit)
     return PlaceView(name, limit, used, state.coming.get(name, 0), name == home, full=full, victim=victim)

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from itertools import chain, islice
 from typing import Final
 
-from ..ids import AUTHORITATIVE, LOCAL, REMOTE, REPLICA, GroupId, NodeName
+from ..ids import AUTHORITATIVE, LOCAL, REMOTE, REPLICA, NodeName
 from . import policies, quotas
 from .indexes import add, enter_order, in_parts, leave_order
 from .policies import ADAPTIVE, END_OF_TIME, POLICIES, Candidate
@@ -68,6 +68,7 @@ def ranks_of(state: DirectoryState, config: DirectoryConfig, group: Group) -> tu
         if copy.role is not AUTHORITATIVE or not is_evictable(state, group, copies):
             continue
         extended = state.children.get(group_id, 0) > (0 if copy.store or copy.absent else state.offloaded.get(group_id, 0))
+        extended = extended or group_id in state.extending
         rank = (EXTENDED, -group.created, copy.slots, group_id) if extended else _as_tail(state, config, group, copy.slots)
         if not copy.absent:
             found += ((copy.node, rank),)
@@ -131,11 +132,8 @@ def evictable(turn: Turn, scope: Scope) -> int:
     return turn.state.evictable.get(scope, 0)
 
 
-def victims(turn: Turn, place: NodeName, parent: GroupId | None = None) -> Iterator[Rank]:
-    """Entries of a node or store in eviction order. The caller removes each one before it takes the next.
-
-    `parent` is about to be extended, so it outranks a tail that was used before it.
-    """
+def victims(turn: Turn, place: NodeName) -> Iterator[Rank]:
+    """Entries of a node or store in eviction order. The caller removes each one before it takes the next."""
     state, config = turn.state, turn.config
     policy = POLICIES[config.eviction]
     while (rank := lowest(turn, place)) is not None:
@@ -145,10 +143,6 @@ def victims(turn: Turn, place: NodeName, parent: GroupId | None = None) -> Itera
             slots = rank[-2] * (1 + len(tails) // 16)
             yield from map(tails.__getitem__, policies.pick_victims(candidates, slots, policy, config.weights, turn.now))
             continue
-        if rank[-1] == parent:
-            other = next(islice(chain.from_iterable(state.order[place]), 1, None), rank)
-            if other[0] == TAIL and state.access.get(other[-1], UNUSED) < state.access.get(rank[-1], UNUSED):
-                rank = other
         yield _by_priority(turn, place, rank) if state.prioritized and config.eviction == ADAPTIVE else rank
 
 

@@ -5,8 +5,9 @@ puts its chunks into classes, by how often the prefix was requested before and b
 for each class and age, how many chunks are requested again, whether or not they are still cached. It then divides the capacity
 among the classes by hits per unit of capacity and time. The result is a `bonus` per class: its lifetime minus LRU's.
 
-Without observations every bonus is 0, which is LRU. Memory and work are bounded by the constants below. Floating-point
-operations are basic ones in a fixed order, so results are the same on every platform.
+Without observations every bonus is 0, which is LRU. A shadow LRU scales the bonuses down while they lose hits.
+Memory and work are bounded by the constants below. Floating-point operations are basic ones in a fixed order, so results are
+the same on every platform.
 """
 
 from __future__ import annotations
@@ -32,6 +33,8 @@ DECAY: Final = 1 - 1 / (2 * AGES)
 """Weight that old observations keep at each epoch."""
 PRIOR_REQUESTS: Final = 8
 """Returning requests at one age at which a class's own rate weighs as much as the rate of all classes."""
+TRUST_MIN: Final = 0.1
+TRUST_STEP: Final = 0.3
 
 Kind = tuple[bool, int, int]
 """A class: whether the chunk is new, and on logarithmic scales its prefix's earlier requests and the request's new chunks."""
@@ -62,10 +65,18 @@ class ReuseModel:
     hits: float = 0.0
     squares: float = 0.0
     """Sum of squared hits per request. The chunks of a request return together, so they count as one piece of evidence."""
+    shadow: OrderedDict[GroupId, None] = field(factory=OrderedDict)
+    """The observed chunks that LRU would hold."""
+    shadow_max: int = 0
+    gains: int = 0
+    losses: int = 0
+    """Hits of this epoch that only the cache had, and that only LRU would have had."""
+    trust: float = 0.5
+    """Scales all bonuses. It falls while LRU would do better."""
 
     def copy(self) -> ReuseModel:
         classes = {kind: Observations(o.open.copy(), o.hits.copy(), o.survived.copy()) for kind, o in self.classes.items()}
-        return evolve(self, history=self.history.copy(), classes=classes)
+        return evolve(self, history=self.history.copy(), classes=classes, shadow=self.shadow.copy())
 
     def observe(self, chain: Sequence[GroupId], cached: Sequence[int]) -> list[tuple[int, int]]:
         """Record one request. `cached` is each chunk's request count as the cache knows it, 0 if it is not cached.
@@ -98,7 +109,18 @@ class ReuseModel:
             if len(history) <= HISTORY_MAX and self.epoch - next(iter(history.values()))[0] < AGES:
                 break
             self._close(history.popitem(last=False)[1], hit=False)
+        self._compare_with_lru(chain, cached)
         return results
+
+    def _compare_with_lru(self, chain: Sequence[GroupId], cached: Sequence[int]) -> None:
+        shadow = self.shadow
+        for group, count in zip(reversed(chain), reversed(cached), strict=True):
+            if group in self.history:
+                self.gains += bool(count) and group not in shadow
+                self.losses += not count and group in shadow
+                shadow[group] = shadow.pop(group, None)
+        for _ in range(min(len(shadow) - self.shadow_max, 2 * len(chain))):
+            shadow.popitem(last=False)
 
     def _close(self, entry: tuple[int, Kind, int], *, hit: bool) -> None:
         age, observed = self.epoch - entry[0], self.classes[entry[1]]
@@ -108,7 +130,7 @@ class ReuseModel:
 
     def advance(self, clock: int, capacity: int) -> None:
         """Start a new epoch and update the bonuses, if it is time. `capacity` is in groups."""
-        length = clock - self.epoch_began
+        length, self.shadow_max = clock - self.epoch_began, capacity // self.sampling
         if length < max(EPOCH_MIN, capacity // EPOCHS_PER_TURNOVER):
             return
         self.epoch, self.epoch_began = self.epoch + 1, clock
@@ -121,7 +143,9 @@ class ReuseModel:
             each.open = [0, *each.open[:-1]]
         length = max(EPOCH_MIN, capacity // EPOCHS_PER_TURNOVER)
         lifetimes = self._lifetimes(capacity / length) if self.epoch > EPOCHS_PER_TURNOVER else {}
-        self.bonus = {kind: int(epochs * length) - capacity for kind, epochs in lifetimes.items()}
+        lead = (self.gains - self.losses) / (1 + self.gains + self.losses + self.squares / (1 + self.hits))
+        self.trust, self.gains, self.losses = min(1.0, max(TRUST_MIN, self.trust + TRUST_STEP * lead)), 0, 0
+        self.bonus = {kind: int(self.trust * (epochs * length - capacity)) for kind, epochs in lifetimes.items()}
 
     def _lifetimes(self, budget: float) -> dict[Kind, float]:
         """Lifetimes in epochs that give the most hits within `budget`, the capacity in units of one epoch's ticks."""

@@ -233,6 +233,7 @@ class Deferred:
     claims: tuple[tuple[NodeName, int], ...]
     tenant: str
     due: int
+    parents: tuple[GroupId, ...]
 
 
 @define
@@ -433,7 +434,8 @@ class DirectoryState:
     access: dict[GroupId, Access] = _dict()
     touches: int = 0
     announced: OrderedDict[GroupId, Access] = field(factory=OrderedDict)
-    """Chunks that a chain lookup missed, with the statistics that they get when they are stored."""
+    """Chunks that a chain lookup missed, with the statistics that they get when they are stored. In place of the uses
+    stands the position in the chain."""
     unsaved: dict[GroupId, int] = _dict()
     reuse: ReuseModel = field(factory=ReuseModel)
     order: dict[Scope, list[list[Rank]]] = _dict()
@@ -448,6 +450,8 @@ class DirectoryState:
     deferred: dict[SessionId, Deferred] = _dict()
     claimed: dict[NodeName, int] = _dict()
     """Slots that deferred commands wait for."""
+    extending: dict[GroupId, int] = _dict()
+    """Groups that deferred commands are about to extend, which therefore do not rank as tails."""
     slow_to_free: dict[NodeName, None] = _dict()
     """Nodes that let a deferral time out. No command waits for them until they free a copy, or the next repair."""
     last_placed: NodeName = NodeName("")

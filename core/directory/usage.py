@@ -39,6 +39,7 @@ def _use(turn: Turn, group: GroupId, number: int, times: int, learned: tuple[int
         period = max(SAVE_TICKS_MIN, 1 << (len(state.groups) // SAVES_PER_TURNOVER).bit_length())
         if (value - bonus) // period != clock // period:
             state.unsaved[group] = turn.revision
+            turn.wake(turn.now + turn.config.repair_ms)
     bonus, requests = learned or (bonus, requests)
     state.access[group] = (number, turn.now, count + times, clock + bonus, bonus, requests)
     state.unranked[group] = None
@@ -76,7 +77,7 @@ def use_chain(turn: Turn, chain: Sequence[GroupId], usable: int) -> None:
         if group in state.groups:
             _use(turn, group, state.touches - at, 1, (bonus, requests))
         else:
-            announced[group] = (state.touches - at, turn.now, 0, state.placed + bonus, bonus, requests)
+            announced[group] = (state.touches - at, turn.now, at, state.placed + bonus, bonus, requests)
     while len(announced) > ANNOUNCED_MAX:
         announced.popitem(last=False)
 
