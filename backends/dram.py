@@ -59,6 +59,10 @@ class Roomy(numpy.ndarray[Any, Any]):
         return at == begin + self.nbytes
 
 
+class InPlace(tuple[None, ...]):
+    """The payload of a write whose bytes were received straight into its slots."""
+
+
 class DramTier(VolatileTier):
     """The blocks of an instance lie one after the other in `instance.slots`, each from the beginning of a slot.
 
@@ -84,6 +88,23 @@ class DramTier(VolatileTier):
     @property
     def slab_bytes(self) -> int:
         return self.slots * SLOT_BYTES
+
+    def expose(self, instance: Instance, spec: Spec, blocks: Sequence[int]) -> tuple[list[memoryview], Payload]:
+        """Writable views of blocks of an unsealed instance, and the payload to `write` once they are filled.
+
+        The caller must stop using the views before the instance is verified or released.
+        """
+        where, room = self._where.get((instance.copy, instance.slots)) or pieces_of(instance, spec), self._shown.room
+        pieces = joined([piece for block in blocks for piece in where[block]])
+        return [room[start:end] for start, end in pieces], InPlace([None] * len(blocks))
+
+    def write(self, instance: Instance, spec: Spec, blocks: Sequence[int], checksums: Sequence[int], data: Payload) -> None:
+        if type(data) is not InPlace:
+            super().write(instance, spec, blocks, checksums, data)
+            return
+        holding = self._holding_for(instance, spec)
+        for block, announced in zip(blocks, checksums, strict=True):
+            holding.checksums[block] = announced
 
     def _check(self, instance: Instance, spec: Spec) -> None:
         if (instance.copy, instance.slots) in self._where:

@@ -16,6 +16,9 @@ from .reports import InventoryEntry, TierFill
 Payload = tuple[Any, ...]
 """One buffer per block; `()` when payloads are left out."""
 
+QUEUED = "queued"
+"""The `check` of an `Overloaded` response that is only a progress notice: the request is queued and will still be answered."""
+
 
 @define
 class Write:

@@ -40,7 +40,7 @@ from ..core.errors import Refusal
 from ..core.events import ClientMessage, PeerReturned, PeerUnreachable, Tick
 from ..core.evolve import evolve
 from ..core.ids import CopyId, HoldId, Peer
-from ..core.requests import HaveRead
+from ..core.requests import HaveRead, Write
 from ..transport.base import MisuseError, Problem, UnknownKey, WrongVersion
 from . import TURN_MS_MAX
 from .answer import Answer as Answer
@@ -100,6 +100,10 @@ class ClientLoop:
         """Of the calls that are traced."""
         self._reads: dict[Peer, dict[CopyId, int]] = {}
         self._reads_ms = 0
+        self._lender: Any = None
+        """The wire, if it can send from the caller's buffers."""
+        self._loans: dict[Any, list[tuple[str, str]]] = {}
+        """By call: the node and token of each write whose buffers the wire may still read."""
         self._turned_away: set[str] = set()
         """Directories that have not let us in since somebody was heard."""
         self._mismatches: dict[str, str] = {}
@@ -112,6 +116,7 @@ class ClientLoop:
 
     def begin(self, wire: LoopWire, drive: Callable[..., Driver] = Driver) -> None:
         self._wire = wire
+        self._lender = wire if hasattr(wire, "lend") else None
         self.driver = drive(self.machine, wire=self, replies=self)
 
     # ---- for callers -------------------------------------------------------------------------------------------
@@ -272,6 +277,7 @@ class ClientLoop:
         with self._lock:
             futures, self._futures = self._futures, {}
             self._inbox.extend(map(CancelCall, futures))
+        self._reclaim(*futures)
         failed = Failed(refusal, definite=not self.machine.state.term)
         for answer in futures.values():
             if answer.settle():
@@ -303,6 +309,7 @@ class ClientLoop:
         with self._lock:
             self._closed = self._ended = True
             futures, self._futures = self._futures, {}
+        self._reclaim(*futures)
         for answer in futures.values():
             answer.settle()
             answer.set_exception(ConnectionEnded(f"the connection has ended: {self._cause or 'closed'}", definite=False))
@@ -313,7 +320,12 @@ class ClientLoop:
     def send(self, target: str, message: Any) -> None:
         """A value that can't travel is the fault of one caller: it is told, and the loop goes on for the others."""
         try:
-            self._wire.send(target, self._traced(message) if self._spans else message)
+            traced = self._traced(message) if self._spans else message
+            if type(message) is not Write or self._lender is None:
+                self._wire.send(target, traced)
+            elif (exchange := self.machine.state.exchanges.get(message.token)) and exchange.owner in self._futures:
+                self._lender.lend(target, traced)
+                self._loans.setdefault(exchange.owner, []).append((target, traced.token))
         except MisuseError as error:
             state = self.machine.state
             number = state.numbers.get(message.sequence) if isinstance(message, Command) else None
@@ -322,11 +334,18 @@ class ClientLoop:
                 if len(number.items) > 1:
                     return
             for call in self._callers(message):
+                self._reclaim(call)
                 answer = self._futures.pop(call, None)
                 if answer is not None:
                     answer.settle()
                     answer.set_exception(error)
                     self._inbox.append(CancelCall(call))
+
+    def _reclaim(self, *calls: Any) -> None:
+        """These calls are about to end, so the wire must stop reading their buffers (LENT-1)."""
+        for call in calls:
+            for target, token in self._loans.pop(call, ()):
+                self._lender.reclaim(target, token)
 
     def _callers(self, message: Any) -> list[Any]:
         """The calls that wait for an answer to this question or command."""
@@ -343,6 +362,7 @@ class ClientLoop:
 
     def reply(self, target: Any, message: Done | Failed) -> None:
         """The answer to a call; what nobody wants any more is given back."""
+        self._reclaim(target)
         span = self._spans.pop(target, None)
         if span is not None:
             span.end(message.refusal.reason if isinstance(message, Failed) else "")

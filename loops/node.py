@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from attrs import frozen
 
@@ -29,10 +29,16 @@ from . import TURN_MS_MAX, Host
 from .figures import NodeFigures, named
 from .logs import Log, fields_of
 from .roles import Roles
-from .speaker import Speaker
+from .speaker import ReportBatcher
+
+if TYPE_CHECKING:
+    from .intake import Intake
 
 ROUNDS_MAX: Final = 64
 """How often one turn looks for completions of work that it has just submitted; then it looks at the wire again."""
+
+MESSAGES_MAX: Final = 16
+"""Messages taken before their work is started, so that a burst does not exceed the limits on running work."""
 
 SILENCE_MS: Final = 10_000
 """A directory that has said nothing for so long is named in the log, again and again."""
@@ -72,12 +78,15 @@ class NodeLoop:
         self, machine: Node, host: Host, wire: PolledWire, bytework: PolledWork, log: Log, *,
         folders: Mapping[NodeName, FolderTier], found: deque[Found], read_again: Callable[[list[CopyId]], None],
         limits: Limits = Limits(), drive: Callable[..., Driver] = Driver, roles: Roles | None = None,
+        intake: Intake | None = None,
     ) -> None:  # fmt: skip
         self._roles = roles
         self.machine = machine
         self.log = log
         self.figures = NodeFigures()
-        self.driver = drive(machine, wire=Speaker(wire, log), bytework=bytework)
+        self._intake = intake
+        self._speaker = ReportBatcher(wire, log)
+        self.driver = drive(machine, wire=self._speaker, bytework=bytework)
         self._name = machine.config.name
         self._host = host
         self._wire = wire
@@ -207,11 +216,15 @@ class NodeLoop:
         while self._found:
             self.step(self._found.popleft().event(Tier.SSD, compared=False))
         most = self.machine.config.reads_max  # beyond that the machine refuses
-        for source, message in messages:
+        for count, (source, message) in enumerate(messages, 1):
             if isinstance(message, requests.Read) and message.patient and len(self._patient) < most:
                 self._patient.append((source, message))
+            elif isinstance(message, requests.Read) and self._intake is not None:
+                self._intake.queue(source, message)
             else:
                 self._take(source, message)
+            if count % MESSAGES_MAX == 0:
+                self._work()
         self._serve_patient()
         for unreachable in wire.unreachable():
             self.step(unreachable)
@@ -222,6 +235,11 @@ class NodeLoop:
             self.step(events.Tick())
             self._finish()
             self._tell_silence()
+        if self._intake is not None:
+            for source, message in self._intake.admitted(self.now()):
+                self._take(source, message)
+            self._finish()
+            self._intake.reassure(self.now())
 
     def _serve_patient(self) -> None:
         """Other nodes read when everybody else has been heard, and little in each turn: nobody waits for all that they fetch."""
@@ -248,12 +266,18 @@ class NodeLoop:
                 self._heard_ms[peer] = now
 
     def _finish(self) -> None:
+        self._work()
+        self._speaker.flush()
+
+    def _work(self) -> None:
         """Let outputs leave, and take completions, which for work in memory are there at once."""
         for _ in range(ROUNDS_MAX):
             self.driver.flush()
             done = self._bytework.poll()
             if not done:
                 return
+            if self._intake is not None:
+                self._intake.has_worked = True
             for completion in done:
                 self.step(completion)
         self.driver.flush()
@@ -358,8 +382,8 @@ class NodeLoop:
 
     def flat(self) -> dict[str, int]:
         """All that loop and wire count, and how much there is of what."""
-        own = self.figures.all(self.machine.state)
-        own |= {"waiting": len(self._patient), "ready": int(not self.why_not_ready())}
+        own, queued = self.figures.all(self.machine.state), self._intake.waiting if self._intake else 0
+        own |= {"waiting": len(self._patient) + queued, "ready": int(not self.why_not_ready())}
         return named(own, self._wire.counters)
 
     def _with_counters(self, ready: Ready) -> Ready:

@@ -67,9 +67,9 @@ def wires_fixture(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatc
     """Makes wires, and closes them whatever happens. Processes on one machine have a short way; `far`: as between machines;
     `walled`: with a firewall between them, which lets only ZeroMQ's port through."""
     if request.param != "near":
-        monkeypatch.setattr("pinfold.transport.zmq.connect", lambda *_: None)
+        monkeypatch.setattr("pinfold.transport.dialer.connect", lambda *_: None)
     if request.param == "walled":
-        monkeypatch.setattr("pinfold.transport.zmq.connect_plain", lambda *_: None)
+        monkeypatch.setattr("pinfold.transport.dialer.connect_plain", lambda *_: None)
     with ExitStack() as stack:
         yield lambda kind, *args, **options: stack.enter_context(kind(*args, **{"limits": PATIENT, **options}))
 

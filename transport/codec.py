@@ -91,11 +91,16 @@ def _block(buffer: Any) -> Block:
         raise MisuseError(f"a payload must be contiguous buffers, got {type(buffer).__name__}: {error}") from error
 
 
+def flat_blocks(buffers: Sequence[Any]) -> list[Block]:
+    """Raises `MisuseError`."""
+    return [_block(buffer) for buffer in buffers]
+
+
 def _blocks(buffers: Sequence[Any], limits: Limits) -> tuple[list[Block], int]:
     """The blocks of a payload, and their size. Raises `Oversize`, `MisuseError`."""
     if len(buffers) > limits.blocks_max:
         raise Oversize(f"{len(buffers)} blocks exceed blocks_max ({limits.blocks_max})")
-    blocks = [_block(buffer) for buffer in buffers]
+    blocks = flat_blocks(buffers)
     sizes = [len(block) for block in blocks]
     total = sum(sizes)
     if total > limits.frame_bytes_max and (total > limits.message_bytes_max or max(sizes) > limits.frame_bytes_max):

@@ -22,6 +22,7 @@ from ..core.commands import Command, Query, SessionCall
 from ..core.events import Message
 from ..core.ids import Peer
 from ..core.plain import payload_fields
+from ..core.requests import Write
 
 VERSION: Final = 9
 """Rises only for an incompatible change. Peers of one version ignore trailing fields that they do not know (`plain.added`)."""
@@ -86,7 +87,24 @@ class KeysTold:
     roles: tuple[tuple[str, str], ...]
 
 
-Control = Hello | Welcome | Reject | Probe | KeysAsked | KeysTold
+@define
+class RunItem:
+    """A write and its block sizes. `shared`: the region and offset of each block, or () if the bytes follow on the socket."""
+
+    write: Write
+    sizes: tuple[int, ...]
+    shared: tuple[tuple[int, int], ...] = ()
+
+
+@define
+class WriteRun:
+    """See `runs.py`. `regions`: all that the node should keep mapped. The descriptors of new ones are attached, in order."""
+
+    items: tuple[RunItem, ...]
+    regions: tuple[int, ...]
+
+
+Control = Hello | Welcome | Reject | Probe | KeysAsked | KeysTold | WriteRun
 
 
 @define(eq=False)

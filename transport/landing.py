@@ -57,6 +57,11 @@ class _Pinned:
         _release_buffer(ctypes.byref(self._raw))
 
 
+def address_of(buffer: Any) -> int:
+    with _Pinned(buffer, _PyBUF_SIMPLE) as pinned:
+        return pinned.address
+
+
 _HELD_BYTES_MAX: Final = 8 * MIB
 """A block of that size is copied in a few ms, also into memory that nobody has touched yet."""
 

@@ -20,12 +20,13 @@ import os
 import socket
 import struct
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 from .base import KIB, LIMITS, MIB
 from .codec import Block
 from .landing import SPOTS
 from .queues import PART_BYTES, Lent, Outbox, Shot
+from .regions import REGIONS_MAX
 
 _HEAD: Final = 4
 """Each piece follows its length."""
@@ -34,6 +35,7 @@ _EMPTY: Final = bytes(_HEAD)
 _READ_BYTES: Final = 64 * KIB
 _BUFFER_BYTES: Final = 4 * MIB
 """What the kernel may hold each way."""
+_IOV_MAX: Final = 256
 _REPEATS_MAX: Final = 2
 """A way is cut when the kernel has repeated itself in vain so often in a row: between near machines that takes 0.6 s."""
 _KEPT: Final = ((socket.TCP_KEEPIDLE, 30), (socket.TCP_KEEPINTVL, 10), (socket.TCP_USER_TIMEOUT, LIMITS.untaken_ms))
@@ -101,14 +103,15 @@ def connect_plain(host: str, port: str, route: bytes, frame_bytes_max: int) -> P
     return pipe
 
 
-def _behind(parts: list[Block], sent: int) -> memoryview:
-    """What is left of `parts` after `sent` bytes: a copy, unless it is all of one part that was copied before."""
+def _advance(parts: list[Any], count: int) -> None:
+    """Remove the first `count` bytes from a list of flat buffers."""
     at = 0
-    while sent >= len(parts[at]):
-        sent -= len(parts[at])
+    while at < len(parts) and count >= len(parts[at]):
+        count -= len(parts[at])
         at += 1
-    first = memoryview(parts[at])[sent:]
-    return first if len(parts) == 2 and at == 1 else memoryview(b"".join((first, *parts[at + 1 :])))
+    del parts[:at]
+    if count:
+        parts[0] = memoryview(parts[0])[count:]
 
 
 _CREDENTIALS: Final = struct.Struct("3i")
@@ -137,7 +140,14 @@ class Pipe:
         self.hopes = False
         """Nothing has come from the server yet. The first bytes may bring a descriptor of its memory."""
         self.memory: mmap.mmap | None = None
-        self._rest = memoryview(b"")  # of a piece that the kernel has taken in part
+        self.is_raw = False
+        """The bytes of a run come next, for `read_into`, and not pieces."""
+        self.descriptors: list[int] = []
+        """Received from a peer that may share memory, and not yet used."""
+        self.unsent = 0
+        self._shares = False
+        self._attached: list[int] = []  # descriptors that leave with the next byte
+        self._rest: list[Block] = []  # what the kernel has not taken yet: `unsent` bytes
         self._read = memoryview(b"")  # what has come and was not given out
         self._large: memoryview | None = None  # a piece that comes in several reads, and how much of it is there
         self._filled = 0
@@ -158,8 +168,18 @@ class Pipe:
 
     def begin(self, route: bytes) -> None:
         """Say who we are, as soon as there is a connection."""
-        self.connects, self._rest = True, memoryview(len(route).to_bytes(_HEAD, "big") + route)
+        self.connects = True
+        self.stream(route, [], [])
+
+    def stream(self, piece: bytes, raw: list[Block], descriptors: list[int]) -> None:
+        """On an idle pipe, send a piece with descriptors, then `raw`. Its buffers are in use until they have left, or `own`."""
+        self._rest, self._attached = [len(piece).to_bytes(_HEAD, "big"), piece, *raw], descriptors
+        self.unsent = sum(map(len, self._rest))
         self._send_rest()
+
+    def own(self) -> None:
+        """Copy what has not left yet."""
+        self._rest = [b"".join(self._rest)]
 
     def pump(self, outbox: Outbox) -> None:
         """Send what there is room for: first the rest of the last piece, which has left its outbox."""
@@ -179,7 +199,10 @@ class Pipe:
             self.over = True
             return True
         if sent < _HEAD + len(shot):
-            self._rest = _behind(parts, sent)
+            _advance(parts, sent)
+            self._rest, self.unsent = parts, _HEAD + len(shot) - sent
+            if isinstance(shot, Lent):
+                self.own()
         return True
 
     def hand_over(self, descriptor: int) -> None:
@@ -190,23 +213,29 @@ class Pipe:
         if user == os.geteuid():
             with suppress(OSError):  # it is read by messages then
                 socket.send_fds(near, [_EMPTY], [descriptor])
+                self._shares = True
 
     def _send_rest(self) -> bool:
         """Whether there is nothing left of the last piece."""
         while self._rest:
             try:
-                self._rest = self._rest[self.socket.send(self._rest) :]
-                self.connects = False
+                parts = self._rest[:_IOV_MAX]
+                sent = socket.send_fds(self.socket, parts, self._attached) if self._attached else self.socket.sendmsg(parts)
             except BlockingIOError:
                 return False
             except OSError:
-                self.over, self._rest = True, memoryview(b"")
+                self.over, self._rest, self.unsent = True, [], 0
+            else:
+                _advance(self._rest, sent)
+                self.connects, self._attached, self.unsent = False, [], self.unsent - sent
         return True
 
     # ---- in ------------------------------------------------------------------------------------------------
 
     def receive(self) -> list[memoryview] | None:
         """One piece; None when there is none."""
+        if self.is_raw:
+            return None
         piece = self._next()
         while piece is None and self._fill():
             piece = self._next()
@@ -214,7 +243,27 @@ class Pipe:
 
     def waits(self) -> bool:
         """Whether another piece may be there."""
-        return len(self._read) >= _HEAD
+        return len(self._read) >= _HEAD and not self.is_raw
+
+    def read_into(self, views: list[memoryview]) -> int:
+        """Fill `views` with the raw bytes that have arrived, and remove what is filled from the list. Returns the byte count."""
+        total = 0
+        _advance(views, 0)
+        while views and not self.over:
+            if self._read:
+                count = min(len(views[0]), len(self._read))
+                views[0][:count], self._read = self._read[:count], self._read[count:]
+            else:
+                try:
+                    count = os.readv(self.fd, views[:_IOV_MAX])
+                except BlockingIOError:
+                    break
+                except OSError:
+                    count = 0
+                self.over = not count
+            _advance(views, count)
+            total += count
+        return total
 
     def _next(self) -> memoryview | None:
         if self._large is not None:
@@ -249,7 +298,7 @@ class Pipe:
                 count = len(data)
                 self._read = memoryview(data.removeprefix(_EMPTY))
             else:
-                data = self.socket.recv(_READ_BYTES)
+                data = self._receive_descriptors() if self._shares else self.socket.recv(_READ_BYTES)
                 count = len(data)
                 self._read = memoryview(bytes(self._read) + data if self._read else data)
         except BlockingIOError:
@@ -258,6 +307,11 @@ class Pipe:
             count = 0
         self.over = not count
         return not self.over
+
+    def _receive_descriptors(self) -> bytes:
+        data, descriptors, _, _ = socket.recv_fds(self.socket, _READ_BYTES, REGIONS_MAX)
+        self.descriptors += descriptors
+        return data if len(self.descriptors) <= 2 * REGIONS_MAX else b""
 
     def _receive_first(self) -> bytes:
         data, descriptors, _, _ = socket.recv_fds(self.socket, _READ_BYTES, 1)
@@ -269,5 +323,7 @@ class Pipe:
         return data
 
     def close(self) -> None:
-        self.over = True
+        self.over, self._rest, self.unsent, self._read = True, [], 0, memoryview(b"")
+        while self.descriptors:
+            os.close(self.descriptors.pop())
         self.socket.close()

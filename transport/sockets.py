@@ -417,6 +417,7 @@ class Selector:
         self._sockets: dict[int, Any] = {}  # those of ZeroMQ, by the descriptor that tells of them
         self._unsure: dict[Any, None] = {}  # those that were used since they were asked, and descriptors with more to take
         self._roomy: set[Any] = set()
+        self._paused: set[int] = set()
         self._watched: tuple[int, ...] = ()
 
     def listen(self, key: Any, handler: Callable[[], None]) -> None:
@@ -449,9 +450,19 @@ class Selector:
         if wanted != (key in self._roomy):
             (self._roomy.add if wanted else self._roomy.discard)(key)
             if isinstance(key, int):
-                self._epoll.modify(key, select.EPOLLIN | select.EPOLLOUT if wanted else select.EPOLLIN)
+                self._modify(key)
             else:
                 self._unsure[key] = None
+
+    def pause(self, fd: int, paused: bool) -> None:
+        """Whether to ignore input on a descriptor."""
+        if paused != (fd in self._paused):
+            self._paused ^= {fd}
+            self._modify(fd)
+
+    def _modify(self, fd: int) -> None:
+        reading = select.EPOLLET if fd in self._paused else select.EPOLLIN  # a hangup cannot be masked, so report it only once
+        self._epoll.modify(fd, reading | (select.EPOLLOUT if fd in self._roomy else 0))
 
     def forget(self, key: Any) -> None:
         fd = key if isinstance(key, int) else key.getsockopt(zmq.FD)
@@ -459,6 +470,7 @@ class Selector:
         self._sockets.pop(fd, None)
         self._unsure.pop(key, None)
         self._roomy.discard(key)
+        self._paused.discard(fd)
         del self._handlers[key]
 
     def turn(self, wait_ms: int) -> list[int]:

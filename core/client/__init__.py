@@ -249,6 +249,8 @@ def node_answered(turn: Turn, event: r.NodeAnswer) -> None:
     if exchange is None or exchange.target == DIRECTORY:
         return
     wire.note_answer(turn, exchange.target)
+    if isinstance(event, r.NodeRefused) and event.refusal.check == r.QUEUED:
+        return
     if isinstance(event, r.NodeRefused) and (event.refusal.reason == "Overloaded" or _is_early(turn, exchange, event.refusal)):
         wire.put_off(turn, exchange, event.refusal.retry_after_ms)
         return

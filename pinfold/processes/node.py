@@ -22,6 +22,7 @@ from ..backends.ssd import disk_of_a_node
 from ..backends.tier import ByteTier, FolderTier, Found, TierCorrupt, TierIo, TierLost, TierRefused
 from ..core.ids import CopyId, NodeName, Peer, Tier
 from ..core.node import Node
+from ..loops.intake import Intake
 from ..loops.logs import Log
 from ..loops.node import NodeLoop
 from ..loops.roles import NODE, Roles
@@ -60,6 +61,7 @@ class NodeProcess:
         self._device_is_lost = False
         self._folders: dict[NodeName, FolderTier] = {}
         self._at_work = False
+        self._dram: DramTier | None = None
         self._roles: Roles | None = None
 
     def run(self) -> int:
@@ -116,7 +118,7 @@ class NodeProcess:
         found: deque[Found] = deque()
         return NodeLoop(
             machine, host, wire, bytework, self.log, folders=self._folders, found=found, limits=self.settings.node_loop(),
-            roles=self._roles, read_again=lambda unread: Thread(
+            roles=self._roles, intake=Intake(machine, wire, self._dram), read_again=lambda unread: Thread(
                 target=self._read_again, args=(unread, found), name="pinfold-read-again", daemon=True
             ).start(),
         )  # fmt: skip
@@ -140,7 +142,7 @@ class NodeProcess:
             )  # fmt: skip
             stack.callback(self._close, tiers[Tier.HBM])
         if Tier.DRAM in rooms:
-            tiers[Tier.DRAM] = DramTier(rooms[Tier.DRAM].slots, self.settings.node.name)
+            tiers[Tier.DRAM] = self._dram = DramTier(rooms[Tier.DRAM].slots, self.settings.node.name)
             stack.callback(self._close, tiers[Tier.DRAM])
         stores: dict[NodeName, ByteTier] = {}
         for name, store in self.settings.stores.items():

@@ -38,8 +38,8 @@ def now_ms() -> int:
 def apart() -> Iterator[None]:
     """As between two machines with a firewall: all goes by ZeroMQ, and nothing past it."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("pinfold.transport.zmq.connect", lambda *_: None)
-        patch.setattr("pinfold.transport.zmq.connect_plain", lambda *_: None)
+        patch.setattr("pinfold.transport.dialer.connect", lambda *_: None)
+        patch.setattr("pinfold.transport.dialer.connect_plain", lambda *_: None)
         yield
 
 

@@ -1,0 +1,312 @@
+"""Outgoing connections to servers: connect, handshake, switch to a direct socket, and detect loss."""
+
+from __future__ import annotations
+
+import os
+import threading
+from hashlib import blake2b
+from typing import Any
+
+from ..core.errors import PeerError
+from ..core.ids import Peer
+from .base import (
+    CannotConnect,
+    IdentityTaken,
+    Limits,
+    Shared,
+    UnknownKey,
+    WrongSource,
+    WrongStore,
+    WrongVersion,
+    is_endpoint,
+)
+from .codec import encode
+from .envelope import CONTROLS, VERSION, Envelope, Reject, Welcome
+from .keys import KeyPair, key_of
+from .links import Link, LinkState
+from .near import Pipe, connect, connect_plain
+from .polled import monotonic_ms
+from .queues import Outbox, Shot, Total
+from .reactor import Connection, Reactor
+from .sockets import Dealer
+
+
+class Dialer(Reactor):
+    """A wire that connects to servers. `ServerWire` also listens."""
+
+    def __init__(self, name: str, store_id: str, limits: Limits, key: KeyPair | None) -> None:
+        super().__init__(name if key is None else key.name(name), store_id, limits)
+        self._key = key
+        self.shared = Shared()
+        self._route = b"pf" + os.urandom(16)
+        self._nonces = 0
+        self._links: dict[str, tuple[Link, Dealer]] = {}
+        self._total = Total()
+        self._leaving: dict[str, tuple[Link, Dealer]] = {}  # links for which something has been gathered
+
+    # ---- the interface (base.PolledWire) ------------------------------------------------------------------
+
+    def send(self, target: str, message: Any) -> None:
+        """Take one message for one peer; see `transport.base` for the duties. Raises `MisuseError` for what can't travel."""
+        self._check()
+        packed = self._pack(target, message, self.version_of(target))
+        if packed is not None:
+            if is_endpoint(target):
+                self._send_link(Peer(target), *packed)
+            else:
+                self._send_seat(target, *packed)
+            while self._total.bytes > self.limits.outboxes_bytes_max:
+                peer, outbox = max(self._outboxes(), key=lambda each: each[1].bytes)
+                self.counters.abandoned += outbox.clear()
+                self._tell_unreachable(peer)
+
+    def close(self) -> int:
+        """As `base.PolledWire.close`. In a forked child it only forgets the wire."""
+        if self._closed or os.getpid() != self._process:
+            self._closed = True
+            return 0
+        if threading.get_ident() != self._owner:
+            self._closing = True
+            self.wake()
+            return 0
+        self._send_posts()
+        until_ms = monotonic_ms() + self.limits.linger_ms
+        while self._waiting() and monotonic_ms() < until_ms:
+            self._inbox.clear()
+            self._news = self._woken = False  # or the turns would not wait
+            self._turn(until_ms)
+        left = self._end()
+        for link, _ in list(self._links.values()):
+            left += link.outbox.clear()
+            self._drop_link(link)
+        left += self._close_more()
+        self.counters.abandoned += left
+        return left
+
+    # ---- the loop -----------------------------------------------------------------------------------------
+
+    def _leave(self) -> bool:
+        """Send what has been gathered for each peer. Whether some of it found no room, and nobody will tell when there is."""
+        if self._leaving:
+            leaving, self._leaving = self._leaving, {}
+            for link, dealer in leaving.values():
+                if link.state is LinkState.UP:
+                    self._pump(link, dealer)
+        return False
+
+    def _chores(self, now_ms: int) -> None:
+        self._assembler.sweep(now_ms)
+        for link, dealer in list(self._links.values()):
+            state = link.overdue(now_ms)
+            if state is not None:
+                self._lose(link, dealer, state)
+                dealer.connect_anew()
+            if link.near is not None and link.near.connects and now_ms - link.near_ms >= self.limits.plain_ms:
+                self._go_far(link, dealer)
+            elif link.near is not None and link.near.is_cut:
+                link.near.over = True
+                self._read_near(link, dealer, link.near)
+            self._greet(link, dealer, now_ms)
+            if now_ms - link.used_ms >= self.limits.link_idle_ms and not link.outbox.messages:
+                self._drop_link(link)
+
+    def _waiting(self) -> bool:
+        """Whether anything is queued that could still leave."""
+        return any(link.outbox.messages for link, _ in self._links.values())
+
+    def _outboxes(self) -> list[tuple[str, Outbox]]:
+        return [(link.endpoint, link.outbox) for link, _ in self._links.values()]
+
+    def version_of(self, target: str) -> int:
+        return VERSION
+
+    def _close_more(self) -> int:
+        return 0
+
+    def _send_seat(self, identity: str, envelope: bytes, frames: list[Shot], size: int) -> None:
+        self._refuse_unreachable(identity)  # a client has no connections but its own
+
+    # ---- connections to servers ---------------------------------------------------------------------------
+
+    def _send_link(self, endpoint: Peer, envelope: bytes, frames: list[Shot], size: int) -> None:
+        link, dealer = self._links.get(endpoint) or self._connect(endpoint)
+        if link is None or dealer is None or not link.usable:
+            self._refuse_unreachable(endpoint)
+        elif not link.outbox.put(envelope, frames, size):
+            self._refuse_full(endpoint)
+        else:
+            self._accept(size)
+            if link.outbox.has_shots and link.state is LinkState.UP:
+                self._pump(link, dealer)
+            else:
+                self._leaving[endpoint] = link, dealer
+            link.outbox.own(len(frames))
+
+    def _connect(self, endpoint: Peer) -> tuple[Link, Dealer] | tuple[None, None]:
+        """A new connection; None when the endpoint is no address, or when all links are in use."""
+        if len(self._links) >= self.limits.links_max:
+            idle = [link for link, _ in self._links.values() if not link.outbox.messages]
+            if not idle:
+                return None, None
+            self._drop_link(min(idle, key=lambda link: link.used_ms))
+        why_not = self._why_not(endpoint)
+        if why_not:
+            self._note(endpoint, UnknownKey.__name__, why_not)
+            return None, None
+        try:
+            dealer = Dealer(endpoint, self._route_to(endpoint), self.limits, self._key)
+        except CannotConnect as error:
+            self._note(endpoint, "CannotConnect", str(error))
+            return None, None
+        link = Link(endpoint, self.limits, self._total, monotonic_ms())
+        self._links[endpoint] = link, dealer
+        dealer.used = self._selector.used
+        self._selector.listen(dealer.socket, lambda: self._read_link(link, dealer))
+        self._selector.listen(dealer.monitor, lambda: self._read_monitor(link, dealer))
+        return link, dealer
+
+    def _why_not(self, endpoint: Peer) -> str:
+        """Why we don't speak to a server; "" if we do."""
+        if self._key is None and key_of(endpoint):
+            return "the endpoint requires authentication: set keys.file to an access key file"
+        if self._key is not None and not key_of(endpoint):
+            return "an access key is configured, but the endpoint has no server key: use tcp://HOST:PORT#KEY"
+        return ""
+
+    def _route_to(self, endpoint: Peer) -> bytes:
+        """Our routing id there. Whoever knows it speaks for us, so servers with other keys know others."""
+        return b"pf" + blake2b(key_of(endpoint).encode(), key=self._route, digest_size=len(self._route) - 2).digest()
+
+    def _drop_link(self, link: Link) -> None:
+        _, dealer = self._links.pop(link.endpoint)
+        self._leave_near(link)
+        self._leaving.pop(link.endpoint, None)
+        self._assembler.drop(link.endpoint)
+        self._selector.forget(dealer.socket)
+        self._selector.forget(dealer.monitor)
+        dealer.close()
+
+    def _lose(self, link: Link, dealer: Dealer, state: LinkState) -> None:
+        given_up, news = link.lose(state)
+        self._leave_near(link)
+        self.counters.abandoned += given_up
+        self._assembler.drop(link.endpoint)
+        self._selector.want_room(dealer.socket, False)
+        if news:
+            self._tell_unreachable(link.endpoint)
+
+    def _pump(self, link: Link, dealer: Dealer) -> None:
+        link.used_ms = self._now_ms
+        if link.near is None:
+            link.outbox.pump(dealer.send)
+            self._selector.want_room(dealer.socket, link.outbox.messages > 0)
+        else:
+            link.near.pump(link.outbox)
+            self._selector.want_room(link.near.fd, link.near.is_full or link.outbox.messages > 0)
+
+    def _go_near(self, link: Link, dealer: Dealer, name: str) -> None:
+        """Take the short way, if there is one. Nothing but greetings has gone the other way yet, so all stays in order."""
+        name, _, port = name.partition(" ")
+        route, most = self._route_to(link.endpoint), self.limits.frame_bytes_max
+        pipe = connect(name, route, most) if name else None
+        if pipe is None and port and not link.plain_fails:
+            pipe = connect_plain(dealer.host, port, route, most)
+        if pipe is not None:
+            link.near, link.near_ms = pipe, self._now_ms
+            self._selector.listen(pipe.fd, lambda: self._read_near(link, dealer, pipe))
+            self._selector.want_room(pipe.fd, pipe.is_full)
+
+    def _go_far(self, link: Link, dealer: Dealer) -> None:
+        """There is no other way than ZeroMQ's. Nothing has left yet."""
+        link.plain_fails = True
+        self._leave_near(link)
+        self._pump(link, dealer)
+
+    def _leave_near(self, link: Link) -> None:
+        if link.near is not None:
+            self._selector.forget(link.near.fd)
+            link.near.close()
+            link.near = None
+            self.shared = Shared({endpoint: memory for endpoint, memory in self.shared.items() if endpoint != link.endpoint})
+
+    def _read_near(self, link: Link, dealer: Dealer, pipe: Pipe) -> None:
+        self._read(pipe, lambda frames: self._take(link.endpoint, frames))
+        if pipe.memory is not None:
+            self.shared, pipe.memory = Shared({**self.shared, link.endpoint: pipe.memory}), None
+        if pipe.over and pipe.connects and link.near is pipe:
+            self._go_far(link, dealer)
+        elif pipe.over and link.near is pipe:
+            link.plain_fails = pipe.is_plain and pipe.hopes
+            self._lose(link, dealer, LinkState.SILENT)
+            self._greet_anew(link, dealer)
+        elif link.state is LinkState.UP and (pipe.is_full or link.outbox.has_shots):
+            self._pump(link, dealer)
+
+    def _read_monitor(self, link: Link, dealer: Dealer) -> None:
+        for made in dealer.changes():
+            if made:
+                link.plain_fails = False  # the network, or the server, is another one now
+                self._greet_anew(link, dealer)
+            elif link.state is not LinkState.DOWN:
+                self._lose(link, dealer, LinkState.DOWN)
+        if dealer.refused:
+            self._note(link.endpoint, UnknownKey.__name__, dealer.refused)
+            self._drop_link(link)  # the next message makes a new one
+
+    def _greet_anew(self, link: Link, dealer: Dealer) -> None:
+        self._nonces += 1
+        link.made(str(self._nonces), monotonic_ms())
+        self._greet(link, dealer, monotonic_ms())
+
+    def _greet(self, link: Link, dealer: Dealer, now_ms: int) -> None:
+        hello = link.hello(self.name, now_ms)
+        if hello is not None:
+            dealer.send(bytes(encode(hello, self.name, store=self.store_id)[0]))
+
+    # ---- what arrives -------------------------------------------------------------------------------------
+
+    def _read_link(self, link: Link, dealer: Dealer) -> None:
+        self._read(dealer, lambda frames: self._take(link.endpoint, frames))
+        if link.state is LinkState.UP and link.outbox.has_shots:
+            self._pump(link, dealer)
+
+    def _admit(self, connection: Connection, envelope: Envelope) -> Peer | None:
+        """From whom a message is; None for a word between wires, which is heard here. Raises `PeerError`."""
+        link, dealer = self._links[str(connection)]
+        link.heard(self._now_ms)
+        message = envelope.message
+        if isinstance(message, Welcome):
+            if key_of(envelope.source) != key_of(link.endpoint):
+                raise WrongSource(f"{link.endpoint} identifies itself as {envelope.source}")
+            before = link.state
+            if link.welcomed(message.nonce, self._now_ms):
+                if before is not LinkState.UP and envelope.source == link.endpoint:  # else there is a proxy or tunnel between
+                    self._go_near(link, dealer, message.near)
+                link.name = envelope.source
+                self.store_id = self.store_id or envelope.store
+                if link.was_lost:
+                    link.was_lost = False
+                    self._tell_returned(link.endpoint)
+                if link.outbox.messages:
+                    self._pump(link, dealer)
+        elif isinstance(message, Reject):
+            state = link.rejected(message, self._now_ms)
+            if state is not None:
+                self._note(link.endpoint, message.reason, f"rejected by the peer: {message.detail}")
+                self._lose(link, dealer, state)
+                if message.reason == IdentityTaken.__name__:
+                    self._fatal = IdentityTaken(f"{link.endpoint}: {message.detail}")
+        elif type(message) not in CONTROLS:
+            link.used_ms = self._now_ms
+            return link.endpoint  # who made the connection knows who is at its other end
+        return None
+
+    def _tell_returned(self, endpoint: Peer) -> None:
+        """Who speaks to it often finds out by himself."""
+
+    def _refuse(self, connection: Connection, error: PeerError) -> None:
+        link, dealer = self._links[str(connection)]
+        link.heard(self._now_ms)
+        self._note(link.endpoint, type(error).__name__, str(error))
+        if isinstance(error, WrongVersion | WrongStore):
+            self._lose(link, dealer, LinkState.REJECTED)

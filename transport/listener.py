@@ -1,0 +1,366 @@
+"""Incoming connections: the handshake, authentication, direct sockets, and responses."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from ..core.errors import PeerError, WorldError
+from ..core.ids import Peer
+from .base import (
+    LIMITS,
+    CannotBind,
+    CannotConnect,
+    Limits,
+    Oversize,
+    UnknownKey,
+    WrongSource,
+    WrongStore,
+    WrongVersion,
+    is_endpoint,
+)
+from .codec import encode
+from .dialer import Dialer
+from .envelope import CONTROLS, VERSION, Control, Envelope, Hello, KeysAsked, KeysTold, Probe, Reject, Welcome, WriteRun
+from .keys import Guests, KeyPair, key_of, without_key
+from .links import LinkState
+from .near import Pipe, listen, listen_plain, name_of
+from .polled import monotonic_ms
+from .queues import PART_BYTES, Outbox, Seat, Seats, Shot
+from .reactor import Connection
+from .sockets import NoRoute, Router
+
+_ANYWHERE: Final = ("tcp://0.0.0.0:", "tcp://[::]:")
+
+
+class Listener(Dialer):
+    """A peer that listens at `bind` and is known to others as `address`: `advertise`, or where it really listens.
+
+    Port 0 chooses a free one. Loopback is the default; listening on all interfaces needs an `advertise` that others can reach.
+    `memory`: a descriptor of what peers on this machine may read, if they `may_read` it; -1: nothing. With a `key` only `guests`
+    come; what is said to them is encrypted between machines, unless `plain` lets all but the greetings go as they are.
+    Raises `CannotBind`.
+    """
+
+    def __init__(
+        self, bind: str = "tcp://127.0.0.1:0", *, advertise: str = "", store_id: str = "", limits: Limits = LIMITS,
+        memory: int = -1, may_read: Callable[[str], bool] = bool, key: KeyPair | None = None, guests: Guests | None = None,
+        plain: bool = False,
+    ) -> None:  # fmt: skip
+        self._memory = memory
+        self._may_read = may_read
+        self._guests = guests or Guests()
+        self._guests_ms = 0
+        self._router = Router(bind, limits, key, self._may_come)
+        if not advertise and (without_key(self._router.address).startswith(_ANYWHERE) or not is_endpoint(self._router.address)):
+            self._router.close()
+            raise CannotBind(f"cannot derive an advertised address from {bind}: pass --advertise tcp://HOST:PORT")
+        super().__init__(advertise or self._router.address, store_id, limits, key)
+        self.address = Peer(self.name)
+        self._seats = Seats(limits, self._total)
+        self._backlog: dict[str, Seat] = {}
+        self._router.used = self._selector.used
+        self._selector.listen(self._router.socket, self._read_router)
+        self._selector.listen(self._router.monitor, lambda: self._router.accepted(monotonic_ms()))
+        if self._router.gate is not None:
+            self._selector.listen(self._router.gate.socket, self._answer_gate)
+        try:
+            self._listener = listen()
+        except OSError as error:
+            self._router.close()
+            raise CannotBind(f"cannot create the socket for same-host peers: {error}") from error
+        self._near_name = name_of(self._listener)
+        self._plain = listen_plain(without_key(self._router.address)) if plain or key is None else None
+        if self._plain is not None:
+            self._near_name += f" {self._plain.getsockname()[1]}"
+            self._selector.listen(self._plain.fileno(), lambda: self._accept_near(self._plain))
+        self._coming: dict[int, tuple[Pipe, int]] = {}
+        """Whoever has come the short way and not said who he is, and since when."""
+        self._selector.listen(self._listener.fileno(), lambda: self._accept_near(self._listener))
+
+    # ---- to clients ---------------------------------------------------------------------------------------
+
+    def _send_seat(self, identity: str, envelope: bytes, frames: list[Shot], size: int) -> None:
+        seat = self._seats.of(identity)
+        if seat is None:
+            self._refuse_unreachable(identity)
+        elif not seat.outbox.put(envelope, frames, size):
+            self._refuse_full(identity)
+        else:
+            self._accept(size)
+            self._backlog[identity] = seat
+            if seat.outbox.has_shots:
+                self._pump_seat(seat)
+
+    def version_of(self, target: str) -> int:
+        seat = self._seats.of(target)
+        return VERSION if seat is None else seat.outbox.version
+
+    def _pump_seat(self, seat: Seat) -> None:
+        try:
+            if seat.near is None:
+                seat.outbox.pump(lambda shot: self._router.send(seat.route, shot, seat.untaken))
+            else:
+                seat.near.pump(seat.outbox)
+                self._selector.want_room(seat.near.fd, seat.near.is_full or seat.outbox.messages > 0)
+        except NoRoute:
+            self.counters.abandoned += self._seats.leave(seat)
+            self._assembler.drop(seat.route)
+            self._tell_unreachable(seat.identity)
+        if seat.outbox.messages and seat.near is None:
+            self._backlog[seat.identity] = seat
+        else:
+            self._backlog.pop(seat.identity, None)
+
+    def _leave(self) -> bool:
+        super()._leave()
+        for seat in list(self._backlog.values()):
+            self._pump_seat(seat)
+        return bool(self._backlog)
+
+    def _waiting(self) -> bool:
+        return bool(self._backlog) or super()._waiting()
+
+    def _outboxes(self) -> list[tuple[str, Outbox]]:
+        return super()._outboxes() + [(seat.identity, seat.outbox) for seat in self._seats.all()]
+
+    def _close_more(self) -> int:
+        left = sum(seat.outbox.clear() for seat in self._seats.all())
+        for pipe in (*[seat.near for seat in self._seats.all()], *[pipe for pipe, _ in self._coming.values()]):
+            if pipe is not None:
+                pipe.close()
+        self._listener.close()
+        if self._plain is not None:
+            self._plain.close()
+        self._router.close()
+        return left
+
+    # ---- who may come -------------------------------------------------------------------------------------
+
+    def _may_come(self, key: str, address: str, since_ms: int) -> bool | None:
+        if key not in self._guests.roles:  # it may have been put on the list just now
+            self._guests_ms = 0
+            if self._guests.teller is None:
+                self._renew_guests(self._now_ms)
+            elif self._now_ms - since_ms < self.limits.guests_wait_ms:
+                return None
+        if key not in self._guests.roles:
+            self.counters.rejections += 1
+            self._note(address, UnknownKey.__name__, f"key {key} is not on the allowlist")
+            return False
+        return True
+
+    def _answer_gate(self) -> None:
+        if self._router.gate is not None:
+            self._selector.used(self._router.gate.socket)
+            self._router.gate.answer(self._now_ms)
+
+    def _prove(self, source: str) -> None:
+        """Whoever speaks for the first time on a connection owns the key in his name, and it may come. Only servers are named by
+        an address: we connect to it. Raises `UnknownKey`, `WrongSource`."""
+        key = self._router.last_key()
+        if key not in self._guests.roles:
+            raise UnknownKey(f"key {key} has been revoked")
+        if key_of(source) != key or (is_endpoint(source) and not self._guests.is_server(source)):
+            raise WrongSource(f"key {key} may not identify as {source}")
+
+    def _renew_guests(self, now_ms: int) -> None:
+        """Keep the list up to date: read it, or ask the directory for it. Who is no longer on it is cut off."""
+        self._guests_ms = now_ms + (self.limits.guests_ms if self._guests.version else 0)
+        try:
+            changed = self._guests.look()
+        except WorldError as error:
+            self._note(self.name, type(error).__name__, str(error))
+        else:
+            if changed:
+                self._part()
+        teller = self._guests.teller
+        if teller in self._links:
+            dealer = self._links[teller][1]
+            dealer.send(bytes(encode(KeysAsked(self._guests.version), self.name, store=self.store_id)[0]))
+
+    def _part(self) -> None:
+        """Close what is open to and from keys that were withdrawn."""
+        for seat in self._seats.all():
+            if not self._guests.role_of(seat.identity):
+                self._note(seat.identity, UnknownKey.__name__, "its key has been revoked")
+                self.counters.abandoned += self._seats.leave(seat)
+                self._router.estrange(seat.route)
+                self._assembler.drop(seat.route)
+                self._backlog.pop(seat.identity, None)
+                if seat.near is not None:
+                    self._end_near(seat.near)
+        for link, dealer in list(self._links.values()):
+            if not self._guests.role_of(link.endpoint):
+                self._lose(link, dealer, LinkState.DOWN)
+                self._drop_link(link)
+
+    def _why_not(self, endpoint: Peer) -> str:
+        why_not = super()._why_not(endpoint)
+        if not why_not and self._key is not None and not self._guests.role_of(endpoint):
+            return "its key is not on the allowlist"
+        return why_not
+
+    # ---- from anybody -------------------------------------------------------------------------------------
+
+    def _chores(self, now_ms: int) -> None:
+        super()._chores(now_ms)
+        if self._key is not None and now_ms >= self._guests_ms:
+            self._renew_guests(now_ms)
+        self._answer_gate()
+        why = self._router.why_full()
+        if why:
+            self._note(self.name, CannotConnect.__name__, f"this server cannot accept more connections: {why}")
+        self.counters.hung_up += self._router.hang_up(now_ms - self.limits.stranger_ms)
+        for pipe, since_ms in list(self._coming.values()):
+            if now_ms - since_ms >= self.limits.stranger_ms:
+                self._end_near(pipe)
+
+    def _accept_near(self, listener: Any) -> None:
+        try:
+            near = listener.accept()[0]
+        except (BlockingIOError, ConnectionAbortedError):
+            return  # gone again
+        except OSError as error:
+            # Who waits at the door is turned away with it, and goes by ZeroMQ, as all others from now on.
+            self._note(self.name, CannotConnect.__name__, f"the direct socket failed; same-host peers now use ZeroMQ: {error}")
+            self._near_name = ""
+            self._selector.forget(listener.fileno())
+            listener.close()
+            return
+        pipe = Pipe(near, len(self._route))
+        pipe.socket.setblocking(False)
+        self._coming[pipe.fd] = pipe, self._now_ms
+        self._selector.listen(pipe.fd, lambda: self._seat_near(pipe))
+
+    def _seat_near(self, pipe: Pipe) -> None:
+        """Its first word is the routing id of a connection that has greeted. That is known to nobody else."""
+        said = pipe.receive()
+        if said is None and not pipe.over:
+            return
+        seat = None if said is None else self._seats.at(bytes(said[0]))
+        if seat is None or seat.near is not None:
+            self._end_near(pipe)
+            return
+        del self._coming[pipe.fd]
+        pipe.frame_bytes_max = self.limits.frame_bytes_max + PART_BYTES
+        if self._memory >= 0 and self._may_read(seat.identity):
+            pipe.hand_over(self._memory)
+        seat.near = pipe
+        self._selector.forget(pipe.fd)
+        self._selector.listen(pipe.fd, lambda: self._read_seat(seat, pipe))
+        self._read_seat(seat, pipe)
+
+    def _end_near(self, pipe: Pipe) -> None:
+        self._coming.pop(pipe.fd, None)
+        self._selector.forget(pipe.fd)
+        pipe.close()
+
+    def _read_seat(self, seat: Seat, pipe: Pipe) -> None:
+        self._read(pipe, lambda frames: self._take(seat.route, frames))
+        if seat.near is not pipe:
+            return  # what was read has closed it
+        if pipe.over:
+            self._leave_seat(seat, pipe)
+        elif pipe.is_full or seat.outbox.messages:
+            self._pump_seat(seat)
+
+    def _leave_seat(self, seat: Seat, pipe: Pipe) -> None:
+        """The short way to a peer is over. What is sent from now on goes by ZeroMQ, until there is another."""
+        seat.near = None
+        self._end_near(pipe)
+        self.counters.abandoned += seat.outbox.clear()
+        self._assembler.drop(seat.route)
+        self._tell_unreachable(seat.identity)
+
+    def _read_router(self) -> None:
+        self._read(self._router, self._take_from_anybody)
+
+    def _take_from_anybody(self, got: tuple[bytes, list[memoryview]]) -> None:
+        route, frames = got
+        if self._seats.at(route) is None:
+            size = sum(map(len, frames))
+            if size > self.limits.stranger_bytes_max:
+                most = self.limits.stranger_bytes_max
+                self._refuse(route, Oversize(f"a message of {size} bytes exceeds the limit of {most} before the handshake"))
+                return
+        self._take(route, frames)
+
+    def _admit(self, connection: Connection, envelope: Envelope) -> Peer | None:
+        if isinstance(connection, str):
+            if isinstance(envelope.message, KeysTold) and connection == self._guests.teller:
+                if self._guests.take(dict(envelope.message.roles)):
+                    self._part()
+                    self._answer_gate()
+                return None
+            return super()._admit(connection, envelope)
+        source, message = envelope.source, envelope.message
+        seat = self._seats.at(connection)
+        is_handshake = type(message) in CONTROLS and type(message) is not WriteRun
+        if (seat is None or seat.identity != source or is_handshake) and not self._greeted(connection, envelope):
+            return None
+        if not is_endpoint(source) or source in self._links:
+            return source
+        # A server that we have connected to is known by the endpoint that we were given for it, whatever it calls itself.
+        return next((link.endpoint for link, _ in self._links.values() if link.name == source), source)
+
+    def _greeted(self, route: bytes, envelope: Envelope) -> bool:
+        """Hear a word between wires, or a message that stands for a greeting: True if it is let in. Raises `WrongSource`."""
+        source, message = envelope.source, envelope.message
+        if isinstance(message, Probe | Welcome | Reject | KeysTold):
+            return False
+        if route.startswith(b"\0") and self._seats.of(source) is not None and self._seats.at(route) is None:
+            return False  # ZeroMQ has made this route up: for what is left of a connection that its peer has made anew
+        if self._key is not None:
+            self._prove(source)
+        nonce = message.nonce if isinstance(message, Hello) else ""
+        if isinstance(message, Hello) and message.identity != source:
+            raise WrongSource(f"{source} sent a handshake as {message.identity}")
+        reason, detail = self._seats.admit(source, route, self._connected)
+        if reason:
+            self._note(source, reason, detail)
+            self._reject(route, Reject(nonce, reason, detail))
+            return False
+        self._router.greeted(route, self._now_ms)
+        seat = self._seats.at(route)
+        if seat is not None:
+            seat.outbox.version = self._version
+        if isinstance(message, Hello):
+            self.counters.greetings += 1
+            if seat is not None:
+                if seat.near is not None and seat.nonce != nonce:
+                    self._leave_seat(seat, seat.near)
+                seat.nonce = nonce
+            self._say(route, Welcome(nonce, self._near_name))
+            return False
+        if isinstance(message, KeysAsked):
+            if message.version != self._guests.version and self._guests.role_of(source).startswith("node:"):
+                self._say(route, KeysTold(tuple(self._guests.roles.items())))
+            return False
+        return True
+
+    def _refuse(self, connection: Connection, error: PeerError) -> None:
+        if isinstance(connection, str):
+            super()._refuse(connection, error)
+            return
+        seat = self._seats.at(connection)
+        self._note(seat.identity if seat else f"connection {connection.hex()}", type(error).__name__, str(error))
+        if isinstance(error, WrongVersion | WrongStore | UnknownKey):
+            self._reject(connection, Reject("", type(error).__name__, str(error)))
+
+    def _connected(self, route: bytes) -> bool:
+        return self._say(route, Probe())
+
+    def _reject(self, route: bytes, reject: Reject) -> None:
+        self.counters.rejections += 1
+        self._say(route, reject)
+
+    def _say(self, route: bytes, control: Control) -> bool:
+        """Say something to one connection; False when it is gone. Without room it is lost: greetings are repeated anyway."""
+        seat = self._seats.at(route)
+        version = self._version if seat is None else seat.outbox.version
+        try:
+            self._router.send(route, bytes(encode(control, self.name, store=self.store_id, version=version)[0]))
+        except NoRoute:
+            return False
+        return True

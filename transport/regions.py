@@ -1,0 +1,83 @@
+"""Client memory that a node on the same host can read, so that storing from it takes one copy.
+
+A region is a memfd sealed against shrinking: reading a truncated mapping would kill the node. The node maps it read-only and
+verifies its own copy, so a client that changes the bytes meanwhile only fails its own write.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import fcntl
+import mmap
+import os
+import weakref
+from itertools import count
+from typing import Any, Final
+
+from .base import BadBytes
+from .landing import address_of
+
+REGIONS_MAX: Final = 64
+"""Regions per connection. Blocks in further ones go through the socket."""
+
+# Spelled out because Pythons built against an old libc, such as conda-forge's, lack them.
+_ADD_SEALS, _GET_SEALS, _SEAL_SHRINK, _CLOEXEC_AND_SEALABLE = 1033, 1034, 2, 3
+
+
+class Region(mmap.mmap):
+    number: int
+    descriptor: int
+    address: int
+
+
+LIVE: Final[weakref.WeakValueDictionary[int, Region]] = weakref.WeakValueDictionary()
+_numbers = count(1)
+
+
+def shared_buffer(size_bytes: int) -> memoryview:
+    """Allocate zeroed, writable memory from which a node on this host stores blocks with one copy instead of two.
+
+    Pass slices of it, or arrays and tensors made with `frombuffer`, to any put. Allocate a few large buffers and reuse them. The
+    node can read the whole buffer, and a forked child shares it. It is freed with its last view.
+
+    Raises ValueError unless `size_bytes` is positive, and OSError if the memory cannot be allocated.
+    """
+    if size_bytes < 1:
+        raise ValueError(f"size_bytes must be positive, got {size_bytes}")
+    descriptor = int(ctypes.CDLL(None, use_errno=True).memfd_create(b"pinfold-client", _CLOEXEC_AND_SEALABLE))
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    try:
+        os.ftruncate(descriptor, size_bytes)
+        fcntl.fcntl(descriptor, _ADD_SEALS, _SEAL_SHRINK)
+        region = Region(descriptor, 0)
+    except BaseException:
+        os.close(descriptor)
+        raise
+    weakref.finalize(region, os.close, descriptor)
+    region.number, region.descriptor, region.address = next(_numbers), descriptor, address_of(region)
+    LIVE[region.number] = region
+    return memoryview(region)
+
+
+def locate(block: Any) -> tuple[Region, int] | None:
+    """The region that contains a flat buffer, and the buffer's offset in it."""
+    address = address_of(block)
+    for reference in LIVE.valuerefs():
+        region = reference()
+        if region is not None and 0 <= address - region.address <= len(region) - len(block):
+            return region, address - region.address
+    return None
+
+
+def map_region(descriptor: int, own: int) -> memoryview:
+    """Map a client's region read-only and close its descriptor. `own` is any memfd of this process. Raises `BadBytes`."""
+    try:
+        is_plain = os.fstat(descriptor).st_dev == os.fstat(own).st_dev  # reading a hole in huge pages can raise SIGBUS
+        if not (is_plain and fcntl.fcntl(descriptor, _GET_SEALS) & _SEAL_SHRINK):
+            raise BadBytes("shared memory must be a memfd sealed against shrinking")
+        return memoryview(mmap.mmap(descriptor, 0, mmap.MAP_SHARED, mmap.PROT_READ))
+    except (OSError, ValueError) as error:
+        raise BadBytes(f"cannot map the client's shared memory: {error}") from None
+    finally:
+        os.close(descriptor)

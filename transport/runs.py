@@ -1,0 +1,167 @@
+"""A run of writes on a direct socket: one `WriteRun` envelope, then the raw bytes of its blocks.
+
+The bytes leave from the caller's buffers and arrive where the node wants them, normally in the reserved DRAM slots. Blocks in a
+shared region (`regions.py`) do not pass through the socket at all.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from attrs import define
+
+from ..core.ids import Peer
+from ..core.requests import Payload, Write
+from .base import MIB, BadBytes, Limits, Oversize
+from .codec import Block
+from .envelope import RunItem, WriteRun
+from .near import Pipe
+from .regions import LIVE, REGIONS_MAX, Region, locate, map_region
+
+RUN_WRITES_MAX: Final = 128
+HOLD_MS: Final = 50
+"""How long complete writes wait for the rest of their run. Delivered together, they share one report and one commit."""
+
+_DISCARD: Final = memoryview(bytearray(MIB // 4))
+
+
+@define(eq=False)
+class Destination:
+    """Where the bytes of one write go. `views` are filled in order, and `data` becomes the write's payload.
+
+    `is_valid` is called before every socket read. Once it is false, the remaining bytes are discarded and the payload is empty.
+    """
+
+    views: list[memoryview]
+    data: Payload
+    is_valid: Callable[[], bool] = lambda: True
+
+
+Sink = Callable[[Peer, Write, Sequence[int], int], Destination | None]
+"""Chooses the destination from the sender, the write, its block sizes and the ms that the run has waited. None: not yet."""
+
+
+def private_buffers(source: Peer, write: Write, sizes: Sequence[int], waited_ms: int) -> Destination:
+    """The default sink."""
+    views = [memoryview(bytearray(size)) for size in sizes]
+    return Destination(views, tuple(views))
+
+
+class RunSender:
+    """The client's end of one direct socket."""
+
+    def __init__(self, pipe: Pipe) -> None:
+        self.pipe = pipe
+        self._regions: list[int] = []  # that the node has mapped
+        self._attached: list[Region] = []  # keeps their descriptors open until they have left
+        self._behind: dict[str, int] = {}  # by token: the bytes of the last run that follow this write
+
+    def has_freed_regions(self) -> bool:
+        if not self.pipe.is_full:
+            self._attached = []
+        return any(number not in LIVE for number in self._regions)
+
+    def is_sending(self, token: str) -> bool:
+        return token in self._behind and self.pipe.unsent > self._behind[token]
+
+    def reclaim(self, token: str) -> None:
+        """Stop using the caller's buffers for this write."""
+        if self.is_sending(token):
+            self.pipe.own()
+            self._behind = {}
+
+    def send(self, writes: Sequence[tuple[Write, list[Block]]], encode: Callable[[WriteRun], bytes], *, share: bool) -> int:
+        """Start a run on an idle pipe, and return its size on the socket. Raises what `encode` raises; nothing is sent then."""
+        regions = [number for number in self._regions if number in LIVE]
+        items, stream, attached, ends, total = [], list[Block](), list[Region](), {}, 0
+        for write, blocks in writes:
+            sizes = tuple(map(len, blocks))
+            found = [place for block in blocks if (place := locate(block))] if share and LIVE else []
+            new = {region.number: region for region, _ in found if region.number not in regions}
+            if len(found) == len(blocks) and len(regions) + len(new) <= REGIONS_MAX:
+                regions += new
+                attached += new.values()
+                items.append(RunItem(write, sizes, tuple([(region.number, offset) for region, offset in found])))
+            else:
+                items.append(RunItem(write, sizes))
+                stream += blocks
+                ends[write.token] = total = total + sum(sizes)
+        head = encode(WriteRun(tuple(items), tuple(regions)))
+        self._regions, self._behind = regions, {token: total - end for token, end in ends.items()}
+        self.pipe.stream(head, stream, [region.descriptor for region in attached])
+        self._attached = attached
+        return len(head) + total
+
+
+class RunReceiver:
+    """The node's end of one direct socket. `memory` is a memfd of the node."""
+
+    def __init__(self, pipe: Pipe, source: Peer, limits: Limits, memory: int) -> None:
+        self.pipe = pipe
+        self.source = source
+        self.items: deque[RunItem] = deque()
+        self.is_paused = False
+        """The sink has no destination for the next write, so the socket is not read."""
+        self.active_ms = 0
+        """When the sender last made progress or was held up by the sink."""
+        self._limits = limits
+        self._memory = memory
+        self._regions: dict[int, memoryview] = {}
+        self._destination: Destination | None = None
+        self._complete: list[Write] = []
+        self._delivered_ms = self._begun_ms = 0
+
+    def begin(self, run: WriteRun, now_ms: int) -> None:
+        """Raises `BadBytes` or `Oversize`, after which the socket is unusable."""
+        if self.items:
+            raise BadBytes("a run began before the previous one ended")
+        if len(run.items) > RUN_WRITES_MAX or len(run.regions) > REGIONS_MAX:
+            raise Oversize(f"a run is limited to {RUN_WRITES_MAX} writes and {REGIONS_MAX} shared regions")
+        self._regions = {number: self._regions.get(number) or self._map_next() for number in run.regions}
+        for item in run.items:
+            if not item.sizes or min(item.sizes) < 0 or len(item.shared) not in (0, len(item.sizes)):
+                raise BadBytes("a write in a run has invalid block sizes")
+            if sum(item.sizes) > self._limits.frame_bytes_max or len(item.sizes) > self._limits.blocks_max:
+                raise Oversize(f"a write of {sum(item.sizes)} bytes in a run exceeds frame_bytes_max or blocks_max")
+            for (number, offset), size in zip(item.shared, item.sizes, strict=False):
+                if number not in self._regions or not 0 <= offset <= len(self._regions[number]) - size:
+                    raise BadBytes("a block lies outside the client's shared memory")
+        self.items.extend(run.items)
+        self.active_ms = self._delivered_ms = self._begun_ms = now_ms
+
+    def _map_next(self) -> memoryview:
+        if not self.pipe.descriptors:
+            raise BadBytes("a shared region arrived without its descriptor")
+        return map_region(self.pipe.descriptors.pop(0), self._memory)
+
+    def receive(self, sink: Sink, now_ms: int) -> list[Write]:
+        """Read what has arrived, and return the writes that are due for delivery."""
+        while self.items and self._receive(self.items[0], sink, now_ms):
+            self._complete.append(self.items.popleft().write)
+        if self.items and not self.is_paused and now_ms - self._delivered_ms < HOLD_MS:
+            return []
+        complete, self._complete, self._delivered_ms = self._complete, [], now_ms
+        return complete
+
+    def _receive(self, item: RunItem, sink: Sink, now_ms: int) -> bool:
+        if item.shared:
+            places = zip(item.shared, item.sizes, strict=True)
+            item.write.data = tuple([self._regions[number][at : at + size] for (number, at), size in places])
+            return True
+        to = self._destination
+        if to is None:
+            to = self._destination = sink(self.source, item.write, item.sizes, now_ms - self._begun_ms)
+            self.is_paused, self.active_ms = to is None, now_ms
+            if to is None:
+                return False
+        elif not to.is_valid():
+            left = sum(map(len, to.views))
+            to = self._destination = Destination([_DISCARD[: left - at] for at in range(0, left, len(_DISCARD))], ())
+        if self.pipe.read_into(to.views):
+            self.active_ms = now_ms
+        if to.views:
+            return False
+        item.write.data, self._destination = to.data, None
+        return True

@@ -1,0 +1,129 @@
+"""The transport of a server. It receives runs of writes, and gives its owner the means for flow control."""
+
+from __future__ import annotations
+
+from functools import cached_property
+
+from ..core.errors import PeerError
+from ..core.ids import Peer
+from .base import (
+    BadBytes,
+)
+from .envelope import Envelope, WriteRun
+from .listener import Listener
+from .near import Pipe
+from .polled import monotonic_ms
+from .queues import Seat
+from .reactor import Connection
+from .runs import RunReceiver, Sink, private_buffers
+
+
+class ServerWire(Listener):
+    """A `Listener`, with the same arguments, that also accepts runs (`runs.py`). Their writes come out of `poll` one by one."""
+
+    sink: Sink | None = None
+    reports_sending = False
+    """Whether `poll` also returns when responses have left, so that the owner can produce more."""
+
+    @cached_property
+    def _receivers(self) -> dict[Pipe, RunReceiver]:
+        return {}
+
+    @cached_property
+    def _paused(self) -> dict[Pipe, Seat]:
+        return {}
+
+    @cached_property
+    def _sending(self) -> dict[str, Seat]:
+        return {}
+
+    # ---- flow control ---------------------------------------------------------------------------------------
+
+    def unsent(self) -> dict[str, int]:
+        """Bytes of responses that wait, by client."""
+        sizes = {name: seat.outbox.bytes + (seat.near.unsent if seat.near else 0) for name, seat in self._sending.items()}
+        for name in [name for name, size in sizes.items() if not size]:
+            del self._sending[name]
+        return sizes
+
+    def receiving(self) -> dict[Peer, str]:
+        """The token of the write that each client is sending."""
+        return {each.source: each.items[0].write.token for each in self._receivers.values() if each.items}
+
+    def shed(self, client: str) -> None:
+        """Drop the responses that wait for a client listed by `unsent`."""
+        seat = self._sending.pop(client)
+        self.counters.abandoned += seat.outbox.clear()
+        if seat.near is not None:
+            self._leave_seat(seat, seat.near)
+
+    def _pump_seat(self, seat: Seat) -> None:
+        before = seat.outbox.bytes
+        super()._pump_seat(seat)
+        if self.sink is not None and (seat.outbox.bytes or (seat.near and seat.near.unsent)):
+            self._sending[seat.identity] = seat
+        if self.reports_sending and (seat.outbox.bytes < before or not before):
+            self._news = True
+
+    # ---- runs -----------------------------------------------------------------------------------------------
+
+    def _admit(self, connection: Connection, envelope: Envelope) -> Peer | None:
+        source = super()._admit(connection, envelope)
+        if source is None or not isinstance(envelope.message, WriteRun):
+            return source
+        seat = self._seats.at(connection) if isinstance(connection, bytes) else None
+        if seat is None or seat.near is None:
+            raise BadBytes("a run of writes needs a direct socket")
+        pipe = seat.near
+        if pipe not in self._receivers:
+            self._receivers[pipe] = RunReceiver(pipe, source, self.limits, self._memory)
+        try:
+            self._receivers[pipe].begin(envelope.message, self._now_ms)
+        except PeerError:
+            self._leave_seat(seat, pipe)
+            raise
+        self.counters.bytes_received += sum([sum(item.sizes) for item in envelope.message.items if not item.shared])
+        self._receive_run(seat, pipe)
+        return None
+
+    def _receive_run(self, seat: Seat, pipe: Pipe) -> None:
+        receiver = self._receivers[pipe]
+        self._inbox += [(receiver.source, write) for write in receiver.receive(self.sink or private_buffers, monotonic_ms())]
+        pipe.is_raw = bool(receiver.items)
+        if receiver.is_paused:
+            self._paused[pipe] = seat
+        else:
+            self._paused.pop(pipe, None)
+        self._selector.pause(pipe.fd, receiver.is_paused)
+
+    def _read_seat(self, seat: Seat, pipe: Pipe) -> None:
+        if pipe.is_raw:
+            self._receive_run(seat, pipe)
+        super()._read_seat(seat, pipe)
+
+    def _leave(self) -> bool:
+        for pipe, seat in list(self._paused.items()):
+            left = len(self._receivers[pipe].items)
+            self._read_seat(seat, pipe)
+            if pipe in self._paused and len(self._receivers[pipe].items) != left:
+                self._paused[pipe] = self._paused.pop(pipe)  # it has had its turn
+        return super()._leave()
+
+    def _chores(self, now_ms: int) -> None:
+        super()._chores(now_ms)
+        for pipe, receiver in list(self._receivers.items()):
+            if receiver.items:
+                self._selector.used(pipe.fd)  # delivers the complete writes of a stalled run
+                if now_ms - receiver.active_ms >= self.limits.assembly_ms:
+                    pipe.over = True
+
+    def _end_near(self, pipe: Pipe) -> None:
+        self.counters.incomplete += pipe.is_raw
+        self._receivers.pop(pipe, None)
+        self._paused.pop(pipe, None)
+        super()._end_near(pipe)
+
+    def _close_more(self) -> int:
+        self.sink = None
+        self._receivers.clear()
+        return super()._close_more()
