@@ -56,6 +56,7 @@ from .core.requests import NodeStatus
 from .local import LocalCache
 from .settings.sources import ConfigError
 from .transport.base import MisuseError
+from .transport.regions import shared_buffer
 
 __all__ = [
     "Advice", "AsyncConnection", "Awaited", "CallFailed", "Cause", "ClientConfig", "CommandCancelled", "ConfigError",
@@ -65,7 +66,7 @@ __all__ = [
     "MovePolicy", "NodeLine", "NodeStatus", "PinfoldError", "Pinned", "PrefixPinned", "PurgeAccepted", "PutDone", "Reason",
     "Referred", "Refusal", "RefusalError", "Refused", "Released", "ReplicaAccepted", "ReplicaDropped", "RequestReleased", "Role",
     "Route", "Spec", "State", "StatusReport", "StoreError", "Tier", "TierError", "TierFill", "Worker", "WorldError", "Writer",
-    "advise", "connect", "connect_async",
+    "advise", "connect", "connect_async", "shared_buffer",
 ]  # fmt: skip
 
 __version__ = "0.1.0.dev0"
