@@ -73,7 +73,6 @@ FILE_LINES_MAX = 400
 FUNCTION_LINES_MAX = 70
 # Path, or path::function -> why it is one piece all the same.
 LARGE: dict[str, str] = {
-    "transport/zmq.py": "both ends of one conversation",
     "transport/sockets.py": "all that is ZeroMQ's: no other module may import it",
     "core/answers.py": "every answer of the directory, in one vocabulary",
     "core/directory/rows.py": "what each row of the one table asks and does",
