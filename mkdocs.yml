@@ -13,6 +13,8 @@ theme:
     - { media: "(prefers-color-scheme: light)", scheme: default, primary: white }
     - { media: "(prefers-color-scheme: dark)", scheme: slate, primary: black }
 
+extra_css: [docs/site.css]
+
 nav:
   - Home: README.md
   - Guide:

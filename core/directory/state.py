@@ -238,7 +238,7 @@ class Deferred:
 
 @define
 class Unsettled:
-    """What time or housekeeping has yet to do about one group, and what waits for that. `unsettled.py` keeps it."""
+    """What time or housekeeping has yet to do about one group, and what waits for that. `indexes.py` keeps it."""
 
     due: tuple[tuple[int, CopyId], ...] = ()
     """Copies that time will end or free, with their `due`."""

@@ -34,7 +34,7 @@ compiled
 const tools = [
   "_pyrepl/", "curses/", "dbm/", "doctest", "ftplib", "http/", "imaplib", "mailbox", "pdb", "pickletools", "poplib", "pydoc",
   "smtplib", "sqlite3/", "unittest/", "wsgiref/", "xml/", "xmlrpc/",
-  "email/", "encodings/cp1", "encodings/cp7", "encodings/cp8", "encodings/iso", "encodings/koi", "encodings/mac",
+  "encodings/cp1", "encodings/cp7", "encodings/cp8", "encodings/iso", "encodings/koi", "encodings/mac",
 ];
 writeFileSync(file("python_stdlib.zip"), compiled(bytes("python_stdlib.zip"), tools, 2).toJs());
 // Not optimized: the page shows pinfold's docstrings and relies on its assertions.
