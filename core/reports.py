@@ -1,7 +1,7 @@
-"""What a node tells the directory. Reports carry the incarnation and state facts that stay true (rule 7).
+"""Messages from nodes to the directory. Reports carry the incarnation and state facts that stay true (rule 7).
 
-A node has no session: facts may be repeated, reordered and lost. Heartbeats repeat them until they are confirmed; `Inventory`
-repairs the rest (rule 8).
+Nodes have no session, so reports may be duplicated, reordered or lost. Heartbeats repeat them until they are acknowledged, and
+`Inventory` repairs the rest (rule 8).
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from .plain import added
 
 @define
 class TierFill:
-    """One tier of one node, in slots. `quarantined` counts slots whose late writer can't be ruled out, `short`
-    those for which its medium has shown that it has no room, though it was said to have."""
+    """Usage of one tier, in slots. `quarantined` slots may still be written by a late writer. `short` is configured capacity that
+    the medium could not provide."""
 
     tier: Tier
     capacity: int
@@ -31,10 +31,10 @@ class TierFill:
 
 @define
 class Register:
-    """`boot` is one life of the node's memory; the directory answers `Registered` with an incarnation, idempotent by boot.
+    """Register the node process `boot`. The directory returns `Registered` with an incarnation. Idempotent per `boot`.
 
-    `capacity` is what the directory may reserve, in slots: the sum over `tiers`, less the slack that local moves need, and that
-    lets every group lie in one tier (`NodeConfig.capacity`). `stores` are the remote stores it can reach.
+    `capacity` is the number of slots that the directory may reserve (`NodeConfig.capacity`): the sum of `tiers`, less headroom
+    for local moves and for fitting each group in one tier. `stores` are the shared stores that the node can reach.
     """
 
     node: NodeName
@@ -44,11 +44,11 @@ class Register:
     tiers: tuple[TierFill, ...] = ()
     stores: tuple[NodeName, ...] = ()
     group_slots: int = 0
-    """The largest group that it takes, in slots; 0: any that fits `capacity`."""
+    """Maximum group size in slots, or 0 for any that fits `capacity`."""
     over: int = 0
-    """The incarnation of another boot that this one means to replace; 0: it knows of none (`NameTaken` tells)."""
+    """The incarnation to replace, as learned from `NameTaken`, or 0."""
     cluster: str = ""
-    """The cluster whose mark its folders bear; "": nobody has told it yet (`OtherCluster` does)."""
+    """The cluster ID in the node's ownership markers, or "" before `OtherCluster` has supplied it."""
     copies_max: int = added(0)
     """The most copies that the node takes; 0: any number."""
     host: str = added("")
@@ -56,7 +56,7 @@ class Register:
 
 @define
 class Heartbeat:
-    """I am alive; `term` and `number` are the last order taken. `stuck` names overlong guards and work, and failed releases."""
+    """Renew the lease. `term` and `number` identify the last order. `stuck` lists overdue guards and I/O, and failed releases."""
 
     node: NodeName
     incarnation: int
@@ -65,22 +65,22 @@ class Heartbeat:
     tiers: tuple[TierFill, ...] = ()
     stuck: tuple[str, ...] = ()
     address: Peer = Peer("")
-    """Where the sender can be told that it has been replaced; "" means the address on record."""
+    """Where to notify the sender if it has been replaced; "" means the registered address."""
     peers: tuple[tuple[NodeName, int], ...] = ()
     """Registrations of other nodes that own guards here; each heartbeat is answered with a `PeerGone` for each that is over."""
     last: bool = False
-    """The process ends: its lease is over with this word, and its name is free."""
+    """The process is exiting: end its lease and free its name."""
     facts: tuple[Lasting, ...] = ()
-    """Told before, and not confirmed by a `HeartbeatSeen`."""
+    """Earlier reports that no `HeartbeatSeen` has acknowledged."""
     reads: tuple[tuple[CopyId, int], ...] = ()
-    """What clients have read since the last heartbeat and how often, in the order of last use. A hint for eviction."""
+    """Read counts per copy since the last heartbeat, in order of last use. A hint for eviction."""
 
 
 class Condition(IntEnum):
-    """What a node has of a copy."""
+    """The state of a copy on its node."""
 
     RESERVED = 0
-    """Space taken, bytes not all there or not verified."""
+    """Space is allocated, but the data is incomplete or unverified."""
     VERIFIED = 1
     """All bytes verified against the manifest hash that is reported with it."""
     FREEING = 2
@@ -95,7 +95,7 @@ class InventoryEntry:
     tier: Tier
     slots: int
     spec: Spec | None = None
-    """What the copy is: told when the directory has asked, because it does not know."""
+    """The copy's spec, included when the directory has requested it."""
 
 
 @define
@@ -149,7 +149,7 @@ class Freed:
 
 @define
 class CopyLost:
-    """A verified copy's bytes are lost or corrupt; the node has let them go."""
+    """A verified copy was lost or corrupt, and the node has released it."""
 
     copy: CopyId
     reason: Reason
@@ -172,10 +172,10 @@ class StoreScanned:
     number: int
     objects: tuple[CopyId, ...]
     found: tuple[InventoryEntry, ...] = ()
-    """Those that were sought by name and are whole, with what they say of themselves."""
+    """The intact objects among those sought by name, with their headers."""
     part: int = 0
     parts: int = 1
-    """A message has an end. Each part is a report of its own."""
+    """Number of reports that the scan is split into, to bound message size."""
 
 
 Lasting = Sealed | CopyDone | CopyFailed | Freed | CopyLost

@@ -179,7 +179,7 @@ class NodeLoop:
             if not self._host.reason:
                 return None
             self._end_by = self.now() + self._limits.stop_ms
-            self.log.info("ends", reason=self._host.reason, in_memory_alone=len(in_memory_alone(state)))
+            self.log.info("stopping", reason=self._host.reason, in_memory_alone=len(in_memory_alone(state)))
             self.step(events.EndAsked())
             self._finish()
         if not is_written_down(state) and not state.fenced and self.now() < self._end_by:
@@ -368,9 +368,9 @@ class NodeLoop:
             self._tell(event, ready)
 
     def _tell(self, event: Any, ready: Ready) -> None:
-        self.log.debug("took", **fields_of(event))
+        self.log.debug("received", **fields_of(event))
         for reply in ready.reply:
-            self.log.debug("answers", **(fields_of(reply.message) | {"peer": reply.target}))
+            self.log.debug("responded", **(fields_of(reply.message) | {"peer": reply.target}))
 
     # ---- what is counted -------------------------------------------------------------------------------------
 

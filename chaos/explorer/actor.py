@@ -298,7 +298,7 @@ def _instruction(world: str, text: str, groups: Sequence[str], places: Sequence[
     words = words[is_async:]
     verb = words[0] if words else ""
     if verb not in (*COMMANDS, *REQUESTS, *ENDS):
-        raise WorldFileError(f"world {world}: {text!r} is no instruction")
+        raise WorldFileError(f"world {world}: unknown instruction {text!r}")
     group = place = flag = ""
     for word in words[1:]:
         if word in groups and not group and verb != "drain":
@@ -308,7 +308,7 @@ def _instruction(world: str, text: str, groups: Sequence[str], places: Sequence[
         elif word in ("wait", "pinned", "unpinned", "whole", "off") and not flag:
             flag = word
         elif word not in ("at", "to"):
-            raise WorldFileError(f"world {world}: {word!r} in {text!r} is nothing that there is")
+            raise WorldFileError(f"world {world}: unknown argument {word!r} in {text!r}")
     if (verb not in (*BARE, "drain")) != bool(group) or (verb == "drain") != (verb == "drain" and bool(place)):
-        raise WorldFileError(f"world {world}: {text!r} lacks its subject")
+        raise WorldFileError(f"world {world}: {text!r} is missing an argument")
     return Instruction(verb, group, place, flag, is_async)

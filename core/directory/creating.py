@@ -65,18 +65,18 @@ def check(turn: Turn, session: SessionId, body: Create) -> Refusal | None:
     if turn.tenant not in ("", spec.key.tenant):
         return Refusal("Forbidden", f"the caller's key is for tenant {turn.tenant!r}", check="own_tenant")
     if purging.is_closed(turn.state, spec):
-        return Refusal("Leaving", "there is a purge", check="purged", retry_after_ms=turn.config.retry_after_ms)
+        return Refusal("Leaving", "a purge is in progress", check="purged", retry_after_ms=turn.config.retry_after_ms)
     if body.node and body.node not in turn.state.nodes:
         return Refusal("UnknownNode", f"{body.node!r}", check="known_node")
     group = turn.state.groups.get(spec.group)
     if group is None:
         meta = turn.state.meta
         if shard_of(spec.group, meta.shards) != meta.shard:
-            return Refusal("WrongShard", f"the group is of shard {shard_of(spec.group, meta.shards)}", check="own_shard")
+            return Refusal("WrongShard", f"the group belongs to shard {shard_of(spec.group, meta.shards)}", check="own_shard")
         if eviction.would_cut_its_chain(turn, spec):
             return Refusal("TooLarge", "the prompt is longer than the cache or the quota; its start is kept", check="chain_fits")
         if capacity.is_crowded(turn):
-            return Refusal("TooManyRecords", f"{turn.config.groups_max} groups", check="groups_max")
+            return Refusal("TooManyRecords", f"limit of {turn.config.groups_max} groups reached", check="groups_max")
     elif (group.spec.key, group.spec.sizes, group.spec.checksum) != (spec.key, spec.sizes, spec.checksum):
         return Refusal("LayoutMismatch", check="same_key", row=f"{group.state.name}/CREATE")
     return None
@@ -110,19 +110,19 @@ def check_spec(config: DirectoryConfig, spec: Spec) -> Refusal | None:
     """Is it a group at all? The id must be that of the key, and the blocks those that the key promises."""
     count = len(spec.sizes)
     if not 1 <= count <= config.group_blocks_max:
-        return Refusal("TooLarge", f"a group has 1 to {config.group_blocks_max} blocks, not {count}", check="group_blocks_max")
+        return Refusal("TooLarge", f"a group needs 1 to {config.group_blocks_max} blocks, got {count}", check="group_blocks_max")
     key = spec.key
     if count != key.blocks or (spec.block_ids and len(spec.block_ids) != count):
         return Refusal("BadRequest", "key, sizes and block ids disagree about the number of blocks", check="block_count")
     if len(key.tenant) + len(key.model) + len(key.model_revision) + len(key.prefix) + len(spec.request) > config.key_chars_max:
-        return Refusal("TooLarge", f"the names of a group have at most {config.key_chars_max} characters", check="key_chars_max")
+        return Refusal("TooLarge", f"the key and request ID exceed {config.key_chars_max} characters", check="key_chars_max")
     for size in spec.sizes:
         if size < 1:
-            return Refusal("BadRequest", f"a block has at least one byte, not {size}", check="block_bytes")
+            return Refusal("BadRequest", f"a block needs at least one byte, got {size}", check="block_bytes")
         if size > BLOCK_BYTES_MAX:
-            return Refusal("TooLarge", f"a block has at most {BLOCK_BYTES_MAX} bytes, not {size}", check="block_bytes")
+            return Refusal("TooLarge", f"a block may have at most {BLOCK_BYTES_MAX} bytes, got {size}", check="block_bytes")
     if spec.group != group_id(key):
-        return Refusal("BadRequest", "the group id is not that of the key", check="group_id")
+        return Refusal("BadRequest", "the group ID does not match the key", check="group_id")
     return None
 
 

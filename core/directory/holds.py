@@ -290,7 +290,9 @@ def _missing(turn: Turn, session: SessionId, hold_id: HoldId) -> Refusal:
     """A hold that is not there. As long as the session is there that took it, its number tells whether it ever was."""
     state, taker = turn.state, SessionId(hold_id.session)
     if shard_of_session(taker) != state.meta.shard:
-        return Refusal("WrongShard", f"the hold is of shard {shard_of_session(taker)}", check="own_shard", holder=str(hold_id))
+        return Refusal(
+            "WrongShard", f"the hold belongs to shard {shard_of_session(taker)}", check="own_shard", holder=str(hold_id)
+        )
     applied, _ = state.progress.get(taker, (0, 0))
     if owner_of(state, taker) == owner_of(state, session) and 1 <= hold_id.sequence <= applied:
         return Refusal("AlreadyDone", "", check="hold_live", holder=str(hold_id))

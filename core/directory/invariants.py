@@ -73,7 +73,7 @@ def live_move(state: DirectoryState, g: Group, copies: tuple[Copy, ...]) -> None
     if g.source != NO_COPY and (g.state not in MOVING or source is None or source.role is not Role.AUTHORITATIVE):
         _fail("MOVE-1", "the source is not the authoritative copy of a moving group", state, g.id)
     if g.state in (State.EVICTING, State.EVICTED) and any(copy.role is Role.INCOMING for copy in copies):
-        _fail("MOVE-1", "something is being made of a group that is going", state, g.id)
+        _fail("MOVE-1", "a group being evicted has an incoming copy", state, g.id)
     if g.state is State.EVICTED and copies:
         _fail("MOVE-1", "EVICTED with copies", state, g.id)
 
@@ -165,20 +165,20 @@ def holds_add_up(state: DirectoryState, config: DirectoryConfig) -> None:
             _fail("HOLD-2", f"{record.id} has no session", state)
         for copy in record.run:
             if copy != NO_COPY and copy not in state.group_of:
-                _fail("HOLD-1", f"{record.id} names {copy}, which is in no record", state)
+                _fail("HOLD-1", f"{record.id} names unknown copy {copy}", state)
         for hold in parts_of(state, record):
             count[hold.owner] += 1
             if hold.lost:
                 continue
             if hold.group not in state.groups:
-                _fail("HOLD-1", f"{hold.id} names a group that is in no record", state)
+                _fail("HOLD-1", f"{hold.id} names an unknown group", state)
             on.setdefault(hold.group if hold.copy == NO_COPY else hold.copy, {})[record.id] = None
             if hold.copy == NO_COPY:
                 refs[hold.group] = refs.get(hold.group, 0) + 1
             else:
                 pins[hold.copy] = pins.get(hold.copy, 0) + 1
                 if copy_in(state.copies[hold.group], hold.copy) is None:
-                    _fail("HOLD-1", f"{hold.id} names {hold.copy}, which is in no record", state, hold.group)
+                    _fail("HOLD-1", f"{hold.id} names unknown copy {hold.copy}", state, hold.group)
     if pins != state.pinned or refs != state.referred or on != state.holders or count != state.holding:
         _fail("HOLD-1", "counts differ from live hold records", state)
 
@@ -195,7 +195,7 @@ def answers_add_up(state: DirectoryState, config: DirectoryConfig) -> None:
     for (asker, number), answered in state.answers.items():
         if isinstance(answered.answer, Refused) and answered.answer.refusal.reason in DOOR:
             reason = answered.answer.refusal.reason
-            _fail("ONCE-1", f"number {number} of session {asker} is used up by {reason}: its caller repeats it for ever", state)
+            _fail("ONCE-1", f"number {number} of session {asker} was consumed by {reason}: its caller would retry forever", state)
 
 
 def indexes_agree(state: DirectoryState, config: DirectoryConfig) -> None:
@@ -255,7 +255,7 @@ def indexes_agree(state: DirectoryState, config: DirectoryConfig) -> None:
     )  # fmt: skip
     for name, remembered, known in soft:
         if any(key not in known for key in remembered):
-            _fail("DUR-1", f"{name} remembers what is in no record", state)
+            _fail("DUR-1", f"{name} has an entry without a record", state)
     if state.last_now is not None:
         _order_agrees(state, config)
 
@@ -300,14 +300,14 @@ def leases_end_as_fixed(state: DirectoryState, config: DirectoryConfig) -> None:
 
 def _leases_of(kind: str, holders: set[Any], counted: dict[Any, int], fixed: dict[Any, Lease], state: DirectoryState) -> None:
     if not fixed.keys() <= holders:
-        _fail("DUR-1", f"the lease of a {kind} is fixed that is not there", state)
+        _fail("DUR-1", f"a lease is persisted for an unknown {kind}", state)
     if state.last_now is None:
         return  # before its start a directory counts nothing
     if holders != counted.keys():
-        _fail("DUR-1", f"the {kind} leases that are counted are not those that there are", state)
+        _fail("DUR-1", f"the tracked {kind} leases differ from the records", state)
     for key, lease in fixed.items():
         if counted[key] != lease.due:
-            _fail("DUR-1", f"the lease of {kind} {key} was fixed to {lease.due} and is counted to {counted[key]}", state)
+            _fail("DUR-1", f"{kind} {key}: persisted lease expiry {lease.due}, tracked expiry {counted[key]}", state)
 
 
 WHOLE: Final = (space_adds_up, holds_add_up, answers_add_up, indexes_agree, leases_end_as_fixed)
@@ -329,13 +329,13 @@ def check_progress(before: DirectoryState, after: DirectoryState) -> None:
     restarts included."""
     for name in ("term", "revision", "clock_ms"):
         if getattr(after.meta, name) < getattr(before.meta, name):
-            _fail("EPOCH-1", f"{name} went back", after)
+            _fail("EPOCH-1", f"{name} decreased", after)
     for name, registered in before.nodes.items():
         known = after.nodes.get(name)
         if known is None and (registered.alive or name in before.copies_at):
-            _fail("EPOCH-1", f"{name} was forgotten, and it lives or holds copies", after)
+            _fail("EPOCH-1", f"{name} was forgotten while alive or holding copies", after)
         if known is not None and known.incarnation < registered.incarnation:
-            _fail("EPOCH-1", f"incarnation of {name} went back", after)
+            _fail("EPOCH-1", f"incarnation of {name} decreased", after)
     _leases_stay_fixed(before.session_leases, after.session_leases, after)
     _leases_stay_fixed(before.node_leases, after.node_leases, after)
     for group_id, group in before.groups.items():
@@ -343,7 +343,7 @@ def check_progress(before: DirectoryState, after: DirectoryState) -> None:
         if later is None or later.created != group.created:
             continue
         if later.epoch < group.epoch or later.version < group.version:
-            _fail("EPOCH-1", "epoch or version went back", after, group_id)
+            _fail("EPOCH-1", "epoch or version decreased", after, group_id)
         if group.leaving and not later.leaving and later.state not in (State.EVICTING, State.EVICTED):
             _fail("HOLD-1", "an accepted evict is forgotten", after, group_id)
         if later.epoch == group.epoch and (later.state is not group.state or _owner(before, group_id) != _owner(after, group_id)):
@@ -354,9 +354,9 @@ def check_progress(before: DirectoryState, after: DirectoryState) -> None:
         was = copy_in(before.copies.get(group_id, NO_COPIES), copy_id)
         now = copy_in(after.copies[group_id], copy_id)
         if was is None and copy_id.revision <= before.meta.revision and not _is_missed(before, copy_id, now):
-            _fail("COPY-3", f"{copy_id} came back after it had left", after, group_id)
+            _fail("COPY-3", f"{copy_id} reappeared after its removal", after, group_id)
         if was is not None and was.role is Role.FREEING and now is not None and now.role is not Role.FREEING:
-            _fail("COPY-3", f"{copy_id} counts again after FREEING", after, group_id)
+            _fail("COPY-3", f"{copy_id} is live again after FREEING", after, group_id)
 
 
 def _is_missed(state: DirectoryState, copy_id: CopyId, copy: Copy | None) -> bool:
@@ -369,7 +369,7 @@ def _leases_stay_fixed(was: dict[Any, Lease], now: dict[Any, Lease], state: Dire
     """No start gives a lease more than an earlier one has."""
     for key, lease in was.items():
         if now.get(key, lease) != lease:
-            _fail("DUR-1", f"the lease of {key} was fixed to {lease.due} and then to {now[key].due}", state)
+            _fail("DUR-1", f"the persisted lease of {key} changed from {lease.due} to {now[key].due}", state)
 
 
 def _heirs_are_kept(before: DirectoryState, after: DirectoryState, group: Group, later: Group) -> None:
@@ -378,10 +378,10 @@ def _heirs_are_kept(before: DirectoryState, after: DirectoryState, group: Group,
     copies = after.copies[group.id]
     if later.state in (State.EVICTING, State.EVICTED) and later.reason is Reason.LOST:
         if any(copy.id in was and can_be_heir(later, copy) for copy in copies):
-            _fail("MOVE-1", "a loss is said while an intact copy is there", after, group.id)
+            _fail("MOVE-1", "a loss is reported while an intact copy exists", after, group.id)
     elif later.state in READABLE and not any(map(is_readable, (*before.copies[group.id], *copies))):
         if any(copy.id in was and copy.role is Role.FREEING for copy in copies):
-            _fail("MOVE-2", "the last intact copy is let go", after, group.id)
+            _fail("MOVE-2", "the last intact copy is freed", after, group.id)
 
 
 def _owner(state: DirectoryState, group_id: GroupId) -> Any:

@@ -291,7 +291,7 @@ def drain(turn: Turn, body: Drain) -> ItemAnswer | Refusal:
     """Mark a node for emptying (or not); housekeeping moves what is there."""
     state = turn.state
     if turn.tenant:
-        return Refusal("Forbidden", "a node has the groups of all tenants", check="all_tenants")
+        return Refusal("Forbidden", "a tenant's key cannot drain a node", check="all_tenants")
     node = state.nodes.get(body.node)
     if node is None:
         return Refusal("UnknownNode", f"{body.node!r}", check="known_node")

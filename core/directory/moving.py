@@ -67,12 +67,12 @@ def _target(turn: Turn, target: NodeName, slots: int) -> bool | Refusal:
     if capacity.is_store(turn, target):
         return True
     if not target:
-        return Refusal("NodeNotReady", "no node can take it", check="usable", retry_after_ms=turn.config.retry_after_ms)
+        return Refusal("NodeNotReady", "no target node is available", check="usable", retry_after_ms=turn.config.retry_after_ms)
     if target not in turn.state.nodes:
         return Refusal("UnknownNode", f"{target!r}", check="known_target")
     if not capacity.usable(turn, target):
         node = turn.state.nodes[target]
-        why = "is away" if not node.alive else "is being drained" if node.draining else "has not told yet what it has"
+        why = "is unreachable" if not node.alive else "is being drained" if node.draining else "has not sent its inventory"
         return Refusal("NodeNotReady", f"{target} {why}", check="usable", retry_after_ms=turn.config.retry_after_ms)
     return capacity.too_large(turn, slots, target) or False
 
@@ -114,7 +114,7 @@ def cancel(turn: Turn, body: CancelMove) -> ItemAnswer | Refusal:
         return Refusal("StaleMove", f"{body.move}", f"{group.state.name}/ENDED", "is_target")
     if group.source == NO_COPY:
         # The source was lost: the target is the only copy there may ever be. Ending it would be a loss by request.
-        why = "the source is lost; the move brings the only copy"
+        why = "the source is lost; the only copy is still migrating"
         return Refusal("Unreadable", why, f"{group.state.name}/ENDED", "authority_present")
     refusal = end_incoming(turn, group, body.move, Reason.CANCELLED)
     if refusal is not None:

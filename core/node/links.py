@@ -244,7 +244,7 @@ def list_copies(turn: Turn, request: ListCopies) -> None:
     """A page of the inventory of the shard of `after` (`NO_COPY`: shard 0), for audits. A page has at most
     `inventory_part` entries, whatever was asked for; `more` says whether that was all."""
     if request.limit < 1:
-        turn.deny(request, "BadRequest", "a page has at least one entry", check="limit_positive")
+        turn.deny(request, "BadRequest", "the page limit must be at least 1", check="limit_positive")
         return
     entries = inventory_of(turn.state, turn.config, max(0, request.after.shard), request.after)
     page = tuple(entries[: min(request.limit, turn.config.inventory_part)])

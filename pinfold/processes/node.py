@@ -81,7 +81,7 @@ class NodeProcess:
             loop.figures.tracer = tracer()
             page = stack.enter_context(metrics_page(own.metrics, f"{NODE}/{own.name}", host, loop.flat))
             loop.begin()
-            self.log.info("serves", peer=wire.address, boot=self.boot, copies=len(loop.machine.state.copies))
+            self.log.info("serving", peer=wire.address, boot=self.boot, copies=len(loop.machine.state.copies))
             said = {"ready": "node", "node": own.name, "endpoint": wire.address, "boot": self.boot}
             said["metrics"] = "" if page is None else page.url
             while (code := loop.turn()) is None:

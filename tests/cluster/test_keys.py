@@ -235,7 +235,7 @@ def test_the_command_line_makes_lists_and_withdraws_keys(capfd: pytest.CaptureFi
     assert "is not on the allowlist" in cli("keys", "remove", "client:a", *where, code=None).err
     assert "already" in cli("keys", "new", str(tmp_path), "--role", "node:n1", code=2).err
     assert "invalid role" in cli("keys", "new", str(tmp_path), "--role", "client:a/b", code=2).err
-    assert "this is directory" in cli("directory", "--key", node["file"], "--data", str(tmp_path / "d"), code=2).err
+    assert "needs directory" in cli("directory", "--key", node["file"], "--data", str(tmp_path / "d"), code=2).err
     Path(node["file"]).chmod(0o644)
     assert "chmod 600" in cli("--key", node["file"], "ls", code=2).err
     assert key_of(f"tcp://h:1#{directory['key']}") == directory["key"]

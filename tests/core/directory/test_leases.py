@@ -165,7 +165,7 @@ def test_a_lease_that_a_start_fixes_anew_is_seen_between_two_states(world: World
     before = world.state.copy()
     check_progress(before, world.state)
     world.state.node_leases[N1] = Lease(10**9)
-    with pytest.raises(InvariantViolation, match=r"DUR-1.*was fixed to"):
+    with pytest.raises(InvariantViolation, match=r"DUR-1.*persisted lease of"):
         check_progress(before, world.state)
 
 

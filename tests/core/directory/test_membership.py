@@ -51,7 +51,7 @@ def test_a_node_is_used_for_placement_only_after_its_first_full_inventory(world:
     world.register(N2, ready=False)
     assert world.create("A", N2).node == N1
     world.put("B")
-    assert world.refused(c.Move(id_of("B"), N2), "NodeNotReady").detail == "n2 has not told yet what it has"
+    assert world.refused(c.Move(id_of("B"), N2), "NodeNotReady").detail == "n2 has not sent its inventory"
     world.inventory(N2)
     assert world.create("C", N2).node == N2
 
