@@ -68,7 +68,7 @@ gpu: $(STAMP)
 	PINFOLD_DEVICE=cuda $(BIN)/python -m pytest tests/backends/test_tier_hbm.py tests/api/test_transformer.py $(PYTEST_FLAGS)
 	PINFOLD_DEVICE=cuda $(BIN)/python -m benchmarks first_token --write docs/performance.md
 
-# Test real inference engines on a cluster, in a separate environment: 4 GB and half an hour (docs/engines/README.md).
+# Test real inference engines in a separate environment (4 GB). TORCH_INDEX: a package index with CPU builds of torch.
 engines:
 	PYTHON=$(PYTHON) tests/engines/run
 

@@ -1,6 +1,7 @@
 """Which whole vLLM engines share KV. Every answer is compared with one computed without a cache."""
 
 import shutil
+from pathlib import Path
 
 import pytest
 
@@ -15,9 +16,10 @@ pytestmark = needs("vllm")
 PROMPT, ALL = prompt_of(5), 512
 YARN = {"rope_type": "yarn", "factor": 4.0, "original_max_position_embeddings": 4096, "rope_theta": 10000.0}
 HALF = {"dtype": "bfloat16"}
-LORA = {"lora": ("a", 1), **HALF}
+LORA = {"lora": ("a", 1)}
 GEMMA = {"family": "Gemma2"}
-MLA = {"family": "DeepseekV2", **HALF}
+MLA = {"family": "DeepseekV2"}
+FP8 = pytest.mark.skipif("avx512" not in Path("/proc/cpuinfo").read_text(), reason="vLLM's fp8 KV cache needs AVX-512")
 
 
 def row(name, first, change, cached, *marks):
@@ -39,7 +41,7 @@ TABLE = [
     row("other LoRA, same name and path", LORA, {"lora": ("a", 2)}, 0),
     row("other LoRA, same name", LORA, {"lora": ("b", 2)}, 0, SLOW),
     row("float16 and bfloat16", HALF, {"dtype": "float16"}, 0, SLOW),
-    row("the two fp8", {"kv_cache_dtype": "fp8_e4m3", **HALF}, {"kv_cache_dtype": "fp8_e5m2"}, 0, SLOW),
+    row("the two fp8", {"kv_cache_dtype": "fp8_e4m3", **HALF}, {"kv_cache_dtype": "fp8_e5m2"}, 0, SLOW, FP8),
     row("cache salt", {}, {"salt": "salt"}, 0, SLOW),
     row("PYTHONHASHSEED", {}, {"environment": {"PYTHONHASHSEED": "4711"}}, 0, SLOW),
     row("sliding window", GEMMA, {}, ALL),
@@ -105,7 +107,7 @@ def test_the_documented_training_loop(cluster, model, tmp_path):
 
 def test_an_adapter_replaced_under_a_running_engine_is_not_cached(cluster, model, tmp_path):
     adapter = make_lora(tmp_path / "adapter", 1)
-    with engine(model, cluster.endpoint, enable_lora=True, **HALF) as llm, connect(cluster.endpoint) as cache:
+    with engine(model, cluster.endpoint, enable_lora=True) as llm, connect(cluster.endpoint) as cache:
         llm.ask(PROMPT, adapter)
         make_lora(adapter, 2)
         assert llm.check(prompt_of(6), lora=adapter) == 0

@@ -186,6 +186,7 @@ def test_the_connector_builds_its_identity_from_a_real_configuration(model, shar
         return name(speculative_config={"method": "draft_model", "model": draft, "num_speculative_tokens": 2})
 
     names = [name(), drafted(1), drafted(2), name(load_format="safetensors"), name(quantization="fp8")]
+    names += [name(kv_cache_dtype=dtype) for dtype in ("fp8_e4m3", "fp8_e5m2")]
     assert len(set(names)) == len(names)
     assert [name(max_model_len=512), drafted(1)] == names[:2]
     for bad, message in ((config(""), "needs an endpoint"), (config(extra={"revison": "1"}), "did you mean 'revision'")):
