@@ -10,11 +10,10 @@ What a tier raises becomes `WorkFailed`. Anything else that is raised is a bug o
 from __future__ import annotations
 
 import os
-from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterable, Mapping
 from threading import Condition as Gate
-from threading import Thread, get_ident
+from threading import RLock, Thread, get_ident
 from time import monotonic, monotonic_ns
 from typing import Final
 
@@ -22,155 +21,25 @@ from attrs import define, field
 
 from ..core.effects import (
     CloneInstance,
-    Instance,
     ListStore,
     LoadBlocks,
     ReleaseInstance,
-    StoreBlocks,
     Transfer,
-    VerifyInstance,
 )
 from ..core.events import (
-    BlocksLoaded,
-    BlocksStored,
     Completion,
-    InstanceCloned,
-    InstanceReleased,
-    InstanceVerified,
-    StoreListed,
     WorkFailed,
 )
-from ..core.ids import NO_COPY, CopyId, NodeName, Reason, Tier, manifest_hash
-from ..core.reports import Condition, InventoryEntry
+from ..core.ids import CopyId, NodeName, Reason, Tier
 from .memory_tier import PhantomTier
-from .tier import ByteTier, TierCorrupt, TierError, TierLost, TierRefused, runs
+from .tier import ByteTier, TierRefused
+from .tierset import TierSet as TierSet
+from .tierset import copies_of as copies_of
+from .tierset import subject as subject
 
-CLONE_BYTES_MAX: Final = 8 << 20
-"""A clone goes through memory in pieces of at most this size (or one block)."""
-
-
-class TierSet:
-    """The tiers of a node and the stores that it can reach, and how each kind of work is done on them."""
-
-    def __init__(self, tiers: Mapping[Tier, ByteTier], stores: Mapping[NodeName, ByteTier]) -> None:
-        self.tiers = dict(tiers)
-        self.stores = dict(stores)
-
-    def tier_of(self, instance: Instance) -> ByteTier:
-        """Raises TierRefused if this node has no such tier or store."""
-        found = self.stores.get(instance.place) if instance.place else self.tiers.get(instance.tier)
-        if found is None:
-            raise TierRefused(f"this node has no {instance.place or instance.tier.name}")
-        return found
-
-    def touched(self, work: Transfer) -> list[ByteTier]:
-        """The tiers that `work` uses and this node has."""
-        if isinstance(work, ListStore):
-            return [self.stores[work.store]] if work.store in self.stores else []
-        instances = [work.source, work.target] if isinstance(work, CloneInstance) else [work.instance]
-        found = [self.stores.get(i.place) if i.place else self.tiers.get(i.tier) for i in instances]
-        return [tier for tier in found if tier is not None]
-
-    def run(self, work: Transfer) -> Completion:
-        """Do `work` and say how it ended. Only bugs are raised."""
-        try:
-            return self._do(work)
-        except TierError as error:
-            return WorkFailed(work.job, subject(work), error.reason, str(error))
-
-    def _do(self, work: Transfer) -> Completion:
-        if isinstance(work, StoreBlocks):
-            tier = self.tier_of(work.instance)
-            tier.write(work.instance, work.spec, work.blocks, work.checksums, work.data)
-            return BlocksStored(work.job, work.instance.copy)
-        if isinstance(work, LoadBlocks):
-            checksums, data = self.tier_of(work.instance).load(work.instance, work.spec, work.blocks)
-            return BlocksLoaded(work.job, work.instance.copy, checksums, data)
-        if isinstance(work, VerifyInstance):
-            found = self.tier_of(work.instance).verify(work.instance, work.spec, work.manifest)
-            if found != work.manifest:  # the tier should have said so; look twice before anyone is told (COPY-1)
-                raise TierCorrupt(f"{work.instance.copy} does not match its manifest")
-            return InstanceVerified(work.job, work.instance.copy, found)
-        if isinstance(work, CloneInstance):
-            return InstanceCloned(work.job, work.target.copy, self._clone(work))
-        if isinstance(work, ReleaseInstance):
-            self.tier_of(work.instance).release(work.instance)
-            return InstanceReleased(work.job, work.instance.copy)
-        store = self.stores.get(work.store)
-        if store is None:
-            raise TierRefused(f"this node has no store {work.store}")
-        return StoreListed(work.job, work.store, store.copies(work.sought), _whole(store, work.sought))
-
-    def _clone(self, work: CloneInstance) -> bytes:
-        """Source to target in pieces, then verify the target. CORRUPT and LOST speak of the source alone: a target that does
-        not turn out well is FAILED or NO_SPACE, and is released here if this clone began it."""
-        source, target, spec = self.tier_of(work.source), self.tier_of(work.target), work.spec
-        begun = False
-        checksums: list[int] = []
-        try:
-            for run in runs(spec.sizes, range(len(spec.sizes)), CLONE_BYTES_MAX) if spec.sizes else [[]]:
-                sums, data = source.load(work.source, spec, run)
-                checksums += sums
-                try:
-                    target.write(work.target, spec, run, sums, data)
-                except TierError as error:
-                    # A refusal of the first piece may be about a target that was sealed before: not ours to release.
-                    begun = begun or not isinstance(error, TierRefused)
-                    raise _of_target(error) from error
-                begun = True
-            if manifest_hash(spec.checksum, spec.sizes, tuple(checksums)) != work.manifest:
-                raise TierCorrupt(f"{work.source.copy} does not match the manifest of the requested clone")
-            try:
-                found = target.verify(work.target, spec, work.manifest)
-                if found != work.manifest:
-                    raise TierCorrupt(f"{work.target.copy} does not match its manifest")
-            except TierError as error:
-                raise _of_target(error) from error
-        except TierError as error:
-            if begun:
-                self._give_up(target, work.target, error)
-            raise
-        return found
-
-    def _give_up(self, target: ByteTier, instance: Instance, cause: TierError) -> None:
-        try:
-            target.release(instance)
-        except TierError as error:
-            cause.args = (f"{cause}; releasing it also failed: {error}",)
-
-
-def _whole(store: ByteTier, sought: Sequence[CopyId]) -> tuple[InventoryEntry, ...]:
-    """What the objects of `sought` say of themselves. Their bytes are compared when they are read."""
-    told = []
-    for copy in sought:
-        with suppress(TierLost, TierCorrupt, TierRefused):
-            found = store.find(copy, verify_bytes=False)
-            size = len(found.spec.sizes)
-            told.append(InventoryEntry(copy, Condition.VERIFIED, found.manifest, Tier.REMOTE_SSD, size, found.spec))
-    return tuple(told)
-
-
-def _of_target(error: TierError) -> TierError:
-    """The same failure, as the target's: its own corruption or loss must not be taken for the source's."""
-    if isinstance(error, TierCorrupt | TierLost):
-        return TierError(f"at the target: {error}", definite=error.definite)
-    return error
-
-
-def subject(work: Transfer) -> CopyId:
-    """The copy that a completion names: a clone's is its target."""
-    if isinstance(work, ListStore):
-        return NO_COPY
-    return work.target.copy if isinstance(work, CloneInstance) else work.instance.copy
-
-
-def copies_of(work: Transfer) -> set[CopyId]:
-    """The copies that `work` touches: work about one copy is done in the order of its submission."""
-    if isinstance(work, ListStore):
-        return set()
-    if isinstance(work, CloneInstance):
-        return {work.source.copy, work.target.copy}
-    return {work.instance.copy}
+RUN_BYTES: Final = 32 << 20
+RUN_JOBS: Final = 64
+"""Limits of the writes that share one sync."""
 
 
 class InlineByteWork:
@@ -224,11 +93,23 @@ class InlineByteWork:
 
 
 @define(eq=False)
+class _Lane:
+    """Work that has worker threads of its own, which start with its first job."""
+
+    bell: Gate
+    ready: deque[_Job] = field(factory=deque)
+    is_started: bool = False
+
+
+@define(eq=False)
 class _Job:
     work: Transfer | None
     """None once it has run: an idle worker that still names its last job must not keep that job's buffers (USE-1)."""
     copies: set[CopyId]
+    lane: _Lane
     inline: bool
+    run_bytes: int
+    """Its size if it may share a run on the SSD tier, else 0."""
     behind: int = 0
     """The number of its copies for which other work comes first: each copy has a queue."""
     asked_ns: int = field(factory=monotonic_ns)
@@ -236,6 +117,9 @@ class _Job:
 
 class ThreadedByteWork:
     """Work on memory tiers is done in the caller's thread, all other by `workers` threads; per copy, in order of submission.
+
+    Local reads, other local work, and each shared store have `workers` threads each, so a sync or a hung store delays no read.
+    Writes to the SSD tier that wait together are done as one run.
 
     At most `limit` jobs wait or run; one more ends at once in `WorkFailed`, except `ReleaseInstance`, which gives back and has
     room of its own. `fileno` becomes readable when a worker's completions wait for `poll`; `wake`, if given, is called then, from
@@ -255,9 +139,10 @@ class ThreadedByteWork:
         self._limit = limit
         self._inline = frozenset(inline)
         self._wake = wake
-        self._gate = Gate()
+        self._gate = RLock()
         self._lines: dict[CopyId, deque[_Job]] = {}
-        self._ready: deque[_Job] = deque()
+        self._lanes: defaultdict[tuple[str, bool], _Lane] = defaultdict(lambda: _Lane(Gate(self._gate)))
+        self._has_runs = hasattr(tiers.get(Tier.SSD), "together")
         self._done: deque[Completion] = deque()
         self._jobs = 0
         self._bug: Exception | None = None
@@ -265,10 +150,8 @@ class ThreadedByteWork:
         self._signal = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         self._has_rung = False
         self._owner = get_ident()  # who submits also polls
-        # Daemons: a worker stuck in the kernel (a dead network file system) must not keep the process from ending.
-        self._workers = [Thread(target=self._serve, name=f"pinfold-bytework-{i}", daemon=True) for i in range(workers)]
-        for worker in self._workers:
-            worker.start()
+        self._lane_workers = workers
+        self._workers: list[Thread] = []
 
     def fileno(self) -> int:
         """For a poll loop: readable when a worker has something to tell. What `submit` did itself is there when it returns."""
@@ -280,7 +163,7 @@ class ThreadedByteWork:
         return self._jobs
 
     def submit(self, work: Transfer) -> None:
-        job = _Job(work, copies_of(work), self._is_inline(work))
+        job = self._job(work)
         with self._gate:
             if self._closing:
                 raise TierRefused("the storage I/O pool is closed")
@@ -295,10 +178,9 @@ class ThreadedByteWork:
             if job.behind:
                 return
             if not job.inline:
-                self._ready.append(job)
-                self._gate.notify()
+                self._enqueue(job)
                 return
-        self._run(job)
+        self._run([job])
 
     def poll(self) -> list[Completion]:
         """Completions since the last poll. Raises what was no tier error."""
@@ -321,8 +203,9 @@ class ThreadedByteWork:
         """
         with self._gate:
             self._closing = True
-            self._ready.clear()
-            self._gate.notify_all()
+            for lane in self._lanes.values():
+                lane.ready.clear()
+                lane.bell.notify_all()
         ends = monotonic() + timeout_s
         for worker in self._workers:
             worker.join(max(0.0, ends - monotonic()))
@@ -335,41 +218,63 @@ class ThreadedByteWork:
 
     # -- inside --
 
-    def _is_inline(self, work: Transfer) -> bool:
+    def _job(self, work: Transfer) -> _Job:
         if isinstance(work, ListStore):
-            return False
-        instances = [work.source, work.target] if isinstance(work, CloneInstance) else [work.instance]
-        return all(not instance.place and instance.tier in self._inline for instance in instances)
+            return _Job(work, set(), self._lanes[work.store, False], False, 0)
+        source, target = (work.source, work.target) if isinstance(work, CloneInstance) else (work.instance, work.instance)
+        store, run_bytes = source.place or target.place, 0
+        inline = not store and source.tier in self._inline and target.tier in self._inline
+        reads = isinstance(work, LoadBlocks) or target.tier < source.tier
+        if self._has_runs and target.tier is Tier.SSD and not (store or reads or isinstance(work, ReleaseInstance)):
+            run_bytes = max(work.spec.size_bytes, RUN_BYTES // RUN_JOBS)
+        return _Job(work, {source.copy, target.copy}, self._lanes[store, reads and not store], inline, run_bytes)
 
-    def _serve(self) -> None:
+    def _enqueue(self, job: _Job) -> None:
+        lane = job.lane
+        lane.ready.append(job)
+        lane.bell.notify()
+        if not lane.is_started:
+            lane.is_started = True
+            for _ in range(self._lane_workers):
+                # Daemons: a worker stuck in the kernel (a dead network file system) must not keep the process from ending.
+                name = f"pinfold-bytework-{len(self._workers)}"
+                self._workers.append(Thread(target=self._serve, args=(lane,), name=name, daemon=True))
+                self._workers[-1].start()
+
+    def _serve(self, lane: _Lane) -> None:
         while True:
             with self._gate:
-                while not self._ready and not self._closing:
-                    self._gate.wait()
+                while not lane.ready and not self._closing:
+                    lane.bell.wait()
                 if self._closing:
                     return
-                job = self._ready.popleft()
-            self._run(job)
+                jobs = [lane.ready.popleft()]
+                size = jobs[0].run_bytes
+                for job in list(lane.ready) if size else ():
+                    if job.run_bytes and (size := size + job.run_bytes) <= RUN_BYTES:
+                        lane.ready.remove(job)
+                        jobs.append(job)
+            self._run(jobs)
 
-    def _run(self, job: _Job) -> None:
-        work, job.work = job.work, None
-        assert work is not None
+    def _run(self, jobs: list[_Job]) -> None:
         begun_ns = monotonic_ns()
         try:
-            completion = self._set.run(work)
+            completions = self._set.run_together([job.work for job in jobs if job.work is not None])
         except Exception as error:  # noqa: BLE001  a bug: raised again, with its story, by poll
             with self._gate:
                 self._bug = self._bug or error
                 self._ring()
             return  # its copies' lines stay shut: nothing more is done to bytes that a bug has touched
         with self._gate:
-            if self.worked is not None:
-                waited_ns = 0 if job.inline else begun_ns - job.asked_ns
-                self.worked(work, waited_ns // 1_000, (monotonic_ns() - begun_ns) // 1_000)
-            del work  # before anybody is told that it is done
-            self._jobs -= 1
-            self._advance(job)
-            self._tell(completion)
+            for job, completion in zip(jobs, completions, strict=True):
+                work, job.work = job.work, None
+                if self.worked is not None and work is not None:
+                    waited_ns = 0 if job.inline else begun_ns - job.asked_ns
+                    self.worked(work, waited_ns // 1_000, (monotonic_ns() - begun_ns) // 1_000)
+                del work  # before anybody is told that it is done
+                self._jobs -= 1
+                self._advance(job)
+                self._tell(completion)
 
     def _advance(self, job: _Job) -> None:
         for copy in job.copies:
@@ -380,8 +285,7 @@ class ThreadedByteWork:
                 continue
             line[0].behind -= 1
             if not line[0].behind and not self._closing:
-                self._ready.append(line[0])
-                self._gate.notify()
+                self._enqueue(line[0])
 
     def _tell(self, completion: Completion) -> None:
         self._done.append(completion)

@@ -106,6 +106,11 @@ class DramTier(VolatileTier):
         for block, announced in zip(blocks, checksums, strict=True):
             holding.checksums[block] = announced
 
+    def peek(self, instance: Instance, spec: Spec, blocks: Sequence[int]) -> tuple[tuple[int, ...], Payload]:
+        holding = self._find_sealed(instance, spec, blocks)
+        data = tuple([self._see(instance, block, spec.sizes[block]) for block in blocks])
+        return self._checked(holding, blocks, data), data
+
     def _check(self, instance: Instance, spec: Spec) -> None:
         if (instance.copy, instance.slots) in self._where:
             return

@@ -81,7 +81,8 @@ class Files:
         """What the directory's mark says; "" if there is none."""
         with mapping(f"reading the ownership marker of {self.directory}"):
             try:
-                return (self.directory / MARK_NAME).read_text("utf-8", "replace").strip()
+                with open(self._path(MARK_NAME), "rb", buffering=0) as file:
+                    return file.read().decode("utf-8", "replace").strip()
             except FileNotFoundError:
                 return ""
 
@@ -146,13 +147,13 @@ class Files:
     def size(self, name: str) -> int:
         """Bytes of a file. Raises TierLost if there is none, TierRefused for what is no file."""
         with self._finding(f"checking {name}"):
-            found = os.stat(self.directory / name)
+            found = os.stat(self._path(name))
         if not stat.S_ISREG(found.st_mode):
             raise TierRefused(f"{name} is not a regular file")
         return found.st_size
 
     def exists(self, name: str) -> bool:
-        return os.path.lexists(self.directory / name)
+        return os.path.lexists(self._path(name))
 
     def read(self, name: str, offset: int, length: int) -> bytes:
         """Exactly `length` bytes from `offset`. Raises TierCorrupt if the file ends before, TierLost if there is none."""
@@ -167,7 +168,7 @@ class Files:
             if fd is not None:
                 yield partial(self._read_all, fd, name)
                 return
-            fd = os.open(self.directory / name, os.O_RDONLY | os.O_CLOEXEC)
+            fd = os.open(self._path(name), os.O_RDONLY | os.O_CLOEXEC)
             try:
                 yield partial(self._read_all, fd, name)
             finally:
@@ -196,14 +197,14 @@ class Files:
         with mapping(f"creating {name}"):
             flags = os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
             try:
-                fd = os.open(self.directory / name, flags, FILE_MODE)
+                fd = os.open(self._path(name), flags, FILE_MODE)
             except FileExistsError:
                 raise TierRefused(f"{name} already exists: another writer is active or has crashed") from None
             try:
                 self._allocate(fd, size)
             except OSError:
                 os.close(fd)
-                os.unlink(self.directory / name)
+                os.unlink(self._path(name))
                 raise
         with self._table:
             self._writing[name] = fd
@@ -239,7 +240,7 @@ class Files:
     def rename(self, old: str, new: str) -> None:
         """Give a file that `create` made its published name, atomically, and close it."""
         with self._finding(f"publishing {new}", definite=False):
-            os.rename(self.directory / old, self.directory / new)
+            os.rename(self._path(old), self._path(new))
         self._close_file(old)
 
     def sync_directory(self) -> None:
@@ -256,7 +257,7 @@ class Files:
         self._close_file(name)
         with mapping(f"deleting {name}"):
             try:
-                os.unlink(self.directory / name)
+                os.unlink(self._path(name))
             except FileNotFoundError:
                 self.vouch()
                 return False
@@ -283,6 +284,9 @@ class Files:
         if self._lock is not None:
             self._lock.let_go()
             self._lock = None
+
+    def _path(self, name: str) -> str:
+        return f"{self.directory}/{name}"  # pathlib takes longer than the system call
 
     def _close_file(self, name: str) -> None:
         with self._table:

@@ -1,19 +1,21 @@
-"""The SSD tier: a directory that one process has to itself, one file per copy, each group contiguous (format: `blockfile.py`)."""
+"""The SSD tier: a directory that one process has to itself, each group contiguous (formats: `blockfile.py`, `runfiles.py`)."""
 
 from __future__ import annotations
 
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Final
 
 from attrs import evolve
 
 from ..core.effects import Instance
-from ..core.ids import CopyId
+from ..core.ids import CopyId, Tier
 from .blockfile import Header
 from .files import Files
 from .filetier import FileTier, parse_name
-from .tier import ScanReport, TierFull, TierIo, TierRefused
+from .runfiles import RunFiles
+from .tier import ScanReport, TierError, TierFull, TierIo, TierRefused
 
 LOCK_NAME: Final = "lock"
 
@@ -33,7 +35,7 @@ class SsdTier(FileTier):
     def __init__(
         self, directory: Path, *, capacity_bytes: int | None = None, files: Files | None = None, claimed: bool = True
     ) -> None:
-        super().__init__(Files(directory) if files is None else files)
+        super().__init__(RunFiles(directory) if files is None else files)
         self._claimed = claimed
         self.capacity_bytes = capacity_bytes
         self.used_bytes = 0
@@ -61,6 +63,20 @@ class SsdTier(FileTier):
         if not self._claimed:
             raise TierIo(f"cannot release {instance.copy} until the owner of {self._files.directory} is verified")
         super().release(instance)
+
+    @contextmanager
+    def together(self) -> Iterator[None]:
+        """Copies that this thread writes and verifies in the block share one file and one sync. They are durable only when the
+        block ends. If that raises a `TierError`, they have been released."""
+        renames: dict[str, str] = {}
+        try:
+            with self._files.together(renames) if isinstance(self._files, RunFiles) else nullcontext():
+                yield
+        except TierError:
+            for copy, _ in filter(None, map(parse_name, renames)):
+                with suppress(TierError):
+                    self.release(Instance(copy, Tier.SSD))
+            raise
 
     def _take_stock(self) -> None:
         for name in self._files.names():

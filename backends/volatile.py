@@ -111,6 +111,10 @@ class VolatileTier:
         data = self._take(instance, blocks, [spec.sizes[block] for block in blocks])
         return self._checked(holding, blocks, data), data
 
+    def peek(self, instance: Instance, spec: Spec, blocks: Sequence[int]) -> tuple[tuple[int, ...], Payload]:
+        """As `load`, for a caller that is done with the buffers before the instance is released. It may avoid the copy."""
+        return self.load(instance, spec, blocks)
+
     def release(self, instance: Instance) -> None:
         self._open()
         with self._lock:

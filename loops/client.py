@@ -10,7 +10,7 @@ nobody waits for ever. If the loop itself dies, all futures get the reason.
 from __future__ import annotations
 
 import threading
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -47,6 +47,7 @@ from .answer import Answer as Answer
 from .answer import CallFailed as CallFailed
 from .answer import ConnectionEnded as ConnectionEnded
 from .traces import Span, Tracer, with_trace, without_trace
+from .windows import LongBatch, Windows, is_long
 
 PROBLEMS_MAX: Final = 64
 
@@ -89,7 +90,7 @@ class ClientLoop:
         self._clock_ms = clock_ms
         self._lock = threading.Lock()  # over the nine below
         self._is_up = False  # it looks at the inbox before it waits
-        self._inbox: deque[Call | CancelCall | SendApart] = deque()
+        self._inbox: deque[Call | CancelCall | SendApart | LongBatch] = deque()
         self._futures: dict[int, Answer] = {}
         self._number = 0
         self._closed = False
@@ -100,6 +101,7 @@ class ClientLoop:
         """Of the calls that are traced."""
         self._reads: dict[Peer, dict[CopyId, int]] = {}
         self._reads_ms = 0
+        self._windows = Windows()
         self._lender: Any = None
         """The wire, if it can send from the caller's buffers."""
         self._loans: dict[Any, list[tuple[str, str]]] = {}
@@ -134,7 +136,9 @@ class ClientLoop:
         """As `submit`, for several at once: what can be asked for all of them is asked once."""
         if not isinstance(timeout_ms, int):
             raise TypeError(f"timeout_ms must be an integer number of milliseconds, got {timeout_ms!r}")
-        answers = []
+        answers, batch = [], None
+        if timeout_ms >= 0 and is_long([op for op, _ in ops]):
+            batch = LongBatch(OrderedDict(), self._clock_ms() + (timeout_ms or self.config.timeout_ms))
         with self._lock:
             self._check(closing)
             for op, finish in ops:
@@ -150,7 +154,12 @@ class ClientLoop:
                     span = None if self.tracer is None else self.tracer.begin(type(op).__name__)
                     if span is not None:
                         self._spans[number] = span
-                    self._inbox.append(Call(number, op, timeout_ms))
+                    if batch is None:
+                        self._inbox.append(Call(number, op, timeout_ms))
+                    else:
+                        batch.waiting[number] = op
+            if batch is not None:
+                self._inbox.append(batch)
             is_up = self._is_up
         if not is_up:
             try:
@@ -215,22 +224,13 @@ class ClientLoop:
     def due_ms(self) -> int | None:
         """When the loop wants a turn though nothing has arrived; None: not for itself."""
         wanted = [at for at in (self.driver.alarm, self._stop_ms, self._reads_ms if self._reads else None) if at is not None]
-        return 0 if self._inbox or self._over() else min(wanted, default=None)
+        return 0 if self._inbox or self._windows.is_due or self._over() else min(wanted, default=None)
 
     def turn(self) -> int | None:
         """One turn. Returns 0 when the loop is over."""
         self.has_told = False
         driver, clock_ms = self.driver, self._clock_ms
-        with self._lock:
-            events, self._inbox = self._inbox, deque()
-        calls: list[Call] = []
-        for event in events:
-            if isinstance(event, Call):
-                calls.append(event)
-            else:
-                self._begin(calls)
-                driver.handle(event, clock_ms())
-        self._begin(calls)
+        self._take_inbox()
         if self._reads and self._reads_ms <= clock_ms():
             self._tell_reads()
         driver.flush()
@@ -262,6 +262,27 @@ class ClientLoop:
             return None
         self._tell_reads()  # what was read last counts, too
         return 0
+
+    def _take_inbox(self) -> None:
+        with self._lock:
+            events, self._inbox = self._inbox, deque()
+        calls: list[Call] = []
+        for event in events:
+            if isinstance(event, Call):
+                calls.append(event)
+            elif isinstance(event, LongBatch):
+                self._windows.batches.append(event)
+            elif isinstance(event, CancelCall) and self._windows.cancel(event.call):
+                self.reply(event.call, Failed(Refusal("Cancelled"), definite=True))
+            else:
+                self._begin(calls)
+                self.driver.handle(event, self._clock_ms())
+        if self._windows.batches:
+            started, expired = self._windows.take(self._clock_ms())
+            calls += started
+            for call in expired:
+                self.reply(call, Failed(Refusal("DeadlineReached", "the batch timed out before this item started"), True))
+        self._begin(calls)
 
     def _never(self, problem: Problem) -> Refusal | None:
         """Why a directory will not speak to us, however long we wait. If it was changed under us, nodes may still answer."""
@@ -301,7 +322,7 @@ class ClientLoop:
         if self._stop_ms is None:
             return False
         state = self.machine.state
-        busy = state.calls or state.numbers or state.queue or state.releases or self._inbox
+        busy = state.calls or state.numbers or state.queue or state.releases or self._inbox or self._windows.batches
         return not busy or self._clock_ms() >= self._stop_ms
 
     def end(self) -> None:
@@ -363,6 +384,7 @@ class ClientLoop:
     def reply(self, target: Any, message: Done | Failed) -> None:
         """The answer to a call; what nobody wants any more is given back."""
         self._reclaim(target)
+        self._windows.ended(target)
         span = self._spans.pop(target, None)
         if span is not None:
             span.end(message.refusal.reason if isinstance(message, Failed) else "")

@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from pinfold.backends import bytework
 from pinfold.backends.bytework import InlineByteWork, ThreadedByteWork
 from pinfold.backends.dram import DramTier
 from pinfold.backends.memory_tier import MemoryTier, PhantomTier
@@ -269,7 +268,7 @@ def test_a_clone_whose_clean_up_fails_says_so(make: Callable[..., Work]) -> None
 
 
 def test_a_large_clone_goes_in_pieces(make: Callable[..., Work], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bytework, "CLONE_BYTES_MAX", 250)
+    monkeypatch.setattr("pinfold.backends.tierset.CLONE_BYTES_MAX", 250)
     source, target = MemoryTier(), _Counting()
     one = make_sample(1, (100,) * 7 + (400,), tier=Tier.DRAM)
     put(source, one)

@@ -109,3 +109,16 @@ def test_eight_engines_lose_no_store_and_the_node_stays_within_its_memory_bound(
         idle = peak()
         assert list(pool.map(engine, range(8))) == [[]] * 8
         assert peak() - idle < 160 * MIB
+
+
+def test_a_batch_longer_than_calls_max_is_stored_whole(cluster):
+    with pinfold.connect(cluster.endpoint, timeout_ms=60_000, calls_max=600) as cache:
+        done = cache.store_chain([key(f"long/{at}") for at in range(1_500)], [[b"x"]] * 1_500)
+    assert [each for each in done if isinstance(each, Exception)] == []
+
+
+def test_the_tail_of_a_batch_that_times_out_certainly_did_not_happen(cluster):
+    with connect(cluster) as cache:
+        done = cache.put_many([(key(f"late/{at}"), [b"x"]) for at in range(2_000)], timeout_ms=1)
+        assert (done[-1].refusal.reason, done[-1].definite) == ("DeadlineReached", True)
+        assert cache.find_prefix([key("late/1999")]) == 0

@@ -16,8 +16,8 @@ import zmq
 
 from pinfold.core.commands import Locate
 from pinfold.core.ids import GroupId, Peer
-from pinfold.transport import sockets
 from pinfold.transport import reactor as wire_module
+from pinfold.transport import sockets
 from pinfold.transport.base import MIB
 from pinfold.transport.codec import encode
 from pinfold.transport.envelope import Hello

@@ -1,0 +1,227 @@
+"""Block files that are written together share one *run file*: sequential writes, and one sync for all of them.
+
+A run file is a concatenation of block files, each at a multiple of 4096 bytes. Publishing one makes a hard link to the run file,
+`COPY@OFFSET+LENGTH.blocks`. Removing it deletes the link and punches a hole. The folder is therefore the index, and no compaction
+is needed. To the tier above, each still looks like a file of its own.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import re
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+from attrs import define, field
+
+from .blockfile import ALIGN_BYTES
+from .files import Files, mapping
+from .tier import TierError, TierIo
+
+_LINK: Final = re.compile(r"(c[\d.]+)@(\d+)\+(\d+)(\.blocks\d*)")
+_OPEN_RUN: Final = re.compile(r"run-[0-9a-f]{16}\.part")
+_PUNCH_HOLE_KEEP_SIZE: Final = 3
+_fallocate = ctypes.CDLL(None).fallocate
+_fallocate.argtypes = (ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64)
+
+
+@define(frozen=True)
+class Extent:
+    """Where a block file lies."""
+
+    file: str
+    offset: int
+    length: int
+
+
+def parse_link(name: str) -> tuple[str, Extent] | None:
+    """The name of the block file that a link stands for, and its place."""
+    match = _LINK.fullmatch(name)
+    return None if match is None else (match[1] + match[4], Extent(name, int(match[2]), int(match[3])))
+
+
+@define
+class _Run:
+    """A run file with unpublished members. After a failed sync, a later one could succeed without the bytes being on disk."""
+
+    users: int = 1
+    end: int = 0
+    has_failed: bool = False
+    lock: threading.Lock = field(factory=threading.Lock)
+
+
+class _Batch(threading.local):
+    renames: dict[str, str] | None = None
+    file = ""
+
+
+class RunFiles(Files):
+    """See the module. On a file system without hard links or holes, every block file stays a file of its own."""
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory)
+        self._extents: dict[str, Extent] = {}
+        self._runs: dict[str, _Run] = {}
+        self._batch = _Batch()
+        self._is_supported: bool | None = None
+
+    @contextmanager
+    def together(self, renames: dict[str, str]) -> Iterator[None]:
+        """Files that this thread creates in the block share a run file, and publishing is deferred to the end of the block.
+
+        `renames` collects what is to be published. If the end raises, the caller must remove those files.
+        """
+        batch = self._batch
+        batch.renames = renames
+        try:
+            yield
+            batch.renames = None
+            for name in {self._file(old): old for old in renames}.values():
+                self.sync(name)
+            for old, new in renames.items():
+                self.rename(old, new)
+            if renames:
+                self.sync_directory()
+        finally:
+            file, batch.file, batch.renames = batch.file, "", None
+            if file:
+                self._leave(file)
+
+    def lock(self, name: str) -> None:
+        super().lock(name)
+        for found in super().names():
+            if link := parse_link(found):
+                self._extents[link[0]] = link[1]
+            elif _OPEN_RUN.fullmatch(found):
+                with suppress(TierError):
+                    super().remove(found)
+
+    def names(self) -> list[str]:
+        found = {link[0] if (link := parse_link(name)) else name for name in super().names() if not _OPEN_RUN.fullmatch(name)}
+        return sorted(found.union([name for name, extent in self._extents.copy().items() if extent.file in self._runs]))
+
+    def size(self, name: str) -> int:
+        extent = self._extents.get(name)
+        return super().size(name) if extent is None else min(extent.length, super().size(extent.file) - extent.offset)
+
+    def exists(self, name: str) -> bool:
+        return super().exists(self._file(name))
+
+    @contextmanager
+    def opened(self, name: str) -> Iterator[Callable[[int, int], bytes]]:
+        extent = self._extents.get(name) or Extent(name, 0, 0)
+        with super().opened(extent.file) as read:
+            yield lambda offset, length: read(extent.offset + offset, length)
+
+    def create(self, name: str, size: int) -> None:
+        batch = self._batch
+        if batch.renames is not None and not batch.file and self._is_supported is not False:
+            batch.file = self._begin_run()
+        if not (batch.file and self._is_supported):
+            super().create(name, size)
+            return
+        run = self._runs[batch.file]
+        with mapping(f"creating {name}"):
+            try:
+                os.posix_fallocate(self._writing[batch.file], run.end, size)
+            except OSError:
+                os.ftruncate(self._writing[batch.file], run.end)
+                raise
+        self._extents[name] = Extent(batch.file, run.end, size)
+        run.end += _aligned(size)
+        run.users += 1
+
+    def write(self, name: str, offset: int, buffers: Sequence[memoryview]) -> None:
+        extent = self._extents.get(name) or Extent(name, 0, 0)
+        super().write(extent.file, extent.offset + offset, buffers)
+
+    def sync(self, name: str) -> None:
+        if self._batch.renames is not None:
+            return
+        run = self._runs.get(self._file(name)) or _Run()
+        with run.lock:
+            if run.has_failed:
+                raise TierIo(f"syncing {name}: an earlier sync of its run file failed")
+            run.has_failed = True
+            super().sync(self._file(name))
+            run.has_failed = False
+
+    def rename(self, old: str, new: str) -> None:
+        extent = self._extents.get(old)
+        if self._batch.renames is not None:
+            self._batch.renames[old] = new
+        elif extent is None:
+            super().rename(old, new)
+        else:
+            stem, _, suffix = new.rpartition(".")
+            link = f"{stem}@{extent.offset}+{extent.length}.{suffix}"
+            with self._finding(f"publishing {new}", definite=False):
+                os.link(self._path(extent.file), self._path(link))
+            self._extents[new] = Extent(link, extent.offset, extent.length)
+            del self._extents[old]
+            self._leave(extent.file)
+
+    def sync_directory(self) -> None:
+        if self._batch.renames is None:
+            super().sync_directory()
+
+    def remove(self, name: str) -> bool:
+        extent = self._extents.get(name)
+        if extent is None:
+            return super().remove(name)
+        if extent.file in self._runs:
+            _punch(self._writing[extent.file], extent)
+            self._leave(extent.file)
+        else:
+            with mapping(f"deleting {name}"):
+                try:
+                    with open(self._path(extent.file), "r+b", buffering=0) as file:
+                        super().remove(extent.file)  # first, so that a crash never leaves a name without its bytes
+                        _punch(file.fileno(), extent)
+                except FileNotFoundError:
+                    self.vouch()
+        del self._extents[name]
+        return True
+
+    def _file(self, name: str) -> str:
+        extent = self._extents.get(name)
+        return name if extent is None else extent.file
+
+    def _begin_run(self) -> str:
+        file = _run_name()
+        super().create(file, 0)
+        self._runs[file] = _Run()
+        if self._is_supported is None:
+            try:
+                os.link(self._path(file), probe := self._path(_run_name()))
+                os.unlink(probe)
+                self._is_supported = _punch(self._writing[file], Extent(file, 0, ALIGN_BYTES))
+            except OSError:
+                self._is_supported = False
+        return file
+
+    def _leave(self, file: str) -> None:
+        run = self._runs[file]
+        with run.lock:
+            run.users -= 1
+            if not run.users:
+                del self._runs[file]
+                with suppress(TierError):  # the next start removes it
+                    super().remove(file)
+
+
+def _run_name() -> str:
+    return f"run-{os.urandom(8).hex()}.part"
+
+
+def _aligned(size: int) -> int:
+    return -(-size // ALIGN_BYTES) * ALIGN_BYTES
+
+
+def _punch(fd: int, extent: Extent) -> bool:
+    """If this fails, the space returns with the last link to the file."""
+    return not _fallocate(fd, _PUNCH_HOLE_KEEP_SIZE, extent.offset, _aligned(extent.length))
