@@ -1,19 +1,20 @@
-"""How fast is pinfold beside others? Ratios, each with what either side guarantees.
+"""Measure pinfold against other systems, as ratios within one run.
 
     python -m benchmarks [SECTION ...] [--quick] [--json] [--plot FOLDER] [--write PAGE]
 
-cache_rate      groups of 4 KiB beside redis
-bytes_rate      groups of up to 64 MiB beside raw TCP
-metadata_rate   commands on disk beside etcd
-step_rate       the directory in one process beside a manager that proves nothing
-wire_rate       the wire beside raw TCP
-keys_rate       the wire with keys beside the wire without; only where it is named
-growth          a directory with 1,000 groups and with 1,000,000 (--quick: 100,000)
-first_token     what K/V save a small transformer (not in --quick)
-replay_rate     a trace on a whole cluster beside an earlier commit (not in --quick)
-hit_rate        hit rate by group size and capacity; only where it is named
+full_cache      engines on a full cache, against Redis and Mooncake Store (the headline; five minutes)
+cache_rate      groups of 4 KiB, against Redis
+bytes_rate      groups of up to 64 MiB, against raw TCP and Mooncake Store
+metadata_rate   durable commands, against etcd
+step_rate       the directory state machine, against a minimal block manager and vLLM's
+wire_rate       the transport, against raw TCP
+keys_rate       the transport with and without encryption (only if named)
+growth          a directory with 1,000 and with 1,000,000 groups (--quick: 100,000)
+first_token     time to first token of a small transformer (not with --quick)
+replay_rate     a trace on a cluster, against an earlier commit (not with --quick)
+hit_rate        hit rate by group size and capacity (only if named)
 
-All of it takes ten minutes on two idle cores, --quick two. Data lie in the folder for temporary files: TMPDIR names another disk.
+Data goes into the temporary folder; set TMPDIR to use another disk.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from types import FrameType
 from benchmarks import show
 from benchmarks.measure import FULL, QUICK, Found, python, say
 
-SHORT = ("cache_rate", "bytes_rate", "metadata_rate", "step_rate", "wire_rate", "growth")
+SHORT = ("full_cache", "cache_rate", "bytes_rate", "metadata_rate", "step_rate", "wire_rate", "growth")
 LONG = (*SHORT, "first_token", "replay_rate")
 SECTIONS = (*LONG, "hit_rate", "keys_rate")
 
@@ -44,10 +45,10 @@ def _end(number: int, _frame: FrameType | None) -> None:
 def main() -> int:
     parser = argparse.ArgumentParser("benchmarks", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("sections", nargs="*", metavar="SECTION", help="by default all but hit_rate and keys_rate")
-    parser.add_argument("--quick", action="store_true", help="less of everything")
+    parser.add_argument("--quick", action="store_true", help="fewer and shorter runs")
     parser.add_argument("--json", action="store_true", help="one JSON document on stdout")
     parser.add_argument("--plot", type=Path, metavar="FOLDER", help="write a page with plots there, named after the sections")
-    parser.add_argument("--write", type=Path, metavar="PAGE", help="put each section in its place on that page")
+    parser.add_argument("--write", type=Path, metavar="PAGE", help="replace each section's tables in this Markdown page")
     given = parser.parse_args()
     if unknown := [name for name in given.sections if name not in SECTIONS]:
         parser.error(f"there is no section {unknown[0]}, but {', '.join(SECTIONS)}")

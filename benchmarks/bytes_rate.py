@@ -15,7 +15,7 @@ from tempfile import TemporaryDirectory
 from time import perf_counter, sleep
 from typing import Any
 
-from xxhash import xxh3_64_intdigest
+from xxhash import xxh3_64_digest
 
 import pinfold
 from benchmarks import peers
@@ -33,8 +33,8 @@ VALUES = {"node.dram": "3GiB", "node.ssd": "0B", "node.group": "64MiB"}
 MOONCAKE_BYTES = 4 << 30
 TAKES_S = 4
 """So long the nodes take their memory."""
-VERIFIED = "compared with the writer's checksums on both sides"
-AS_THEY_CAME = "the bytes as they came"
+VERIFIED = "checksummed at both ends"
+AS_THEY_CAME = "no checksums"
 
 
 class FarWire(ClientWire):
@@ -56,23 +56,29 @@ def serve_raw(pipe: Connection) -> None:
                     return
                 blocks, size = int.from_bytes(head[:8], "big"), int.from_bytes(head[8:], "big")
                 target = memoryview(bytearray(b"\1") * (blocks * size))
-                while sums := connection.recv(8 * blocks, socket.MSG_WAITALL):
-                    at = 0
-                    while at < len(target):
-                        at += connection.recv_into(target[at : at + MIB])
-                    found = [xxh3_64_intdigest(target[i * size : (i + 1) * size]) for i in range(blocks)]
-                    connection.sendall(b"1" if b"".join(each.to_bytes(8, "big") for each in found) == sums else b"0")
+                views = [target[at : at + size] for at in range(0, len(target), size)]
+                connection.sendall(b"1")  # the buffer is ready: timing starts now
+                while connection.recv(1):
+                    found = b""
+                    for view in views:
+                        connection.recv_into(view, size, socket.MSG_WAITALL)
+                        found += xxh3_64_digest(view)
+                    connection.sendall(b"1" if found == connection.recv(len(found), socket.MSG_WAITALL) else b"0")
 
 
 def over_raw(address: Any, blocks: list[bytes], groups: int) -> Slice:
     with socket.create_connection(address) as connection:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         connection.sendall(len(blocks).to_bytes(8, "big") + len(blocks[0]).to_bytes(8, "big"))
+        connection.recv(1)
         begun = perf_counter()
         for _ in range(groups):
-            connection.sendall(b"".join(xxh3_64_intdigest(block).to_bytes(8, "big") for block in blocks))
+            connection.sendall(b"1", socket.MSG_MORE)
+            sums = b""
             for block in blocks:
-                connection.sendall(block)
+                sums += xxh3_64_digest(block)
+                connection.sendall(block, socket.MSG_MORE)
+            connection.sendall(sums)
             assert connection.recv(1) == b"1"
         return Slice(groups, perf_counter() - begun)
 
@@ -137,15 +143,15 @@ class Bytes:
         return [
             line("get over TCP", lambda: self.far.get_cache(self.there), far),
             line("put over TCP", int, far, partial(self.puts, self.far, groups)),
-            line("get_into on one machine", lambda: self.near.get_into(self.there, self.buffer), near),
-            line("read in place on one machine", self.look, 2.0 if near else 0.0),
-            line("put on one machine", int, 0.0, partial(self.puts, self.near, groups)),
+            line("get_into, shared memory", lambda: self.near.get_into(self.there, self.buffer), near),
+            line("view, shared memory", self.look, 2.0 if near else 0.0),
+            line("put, Unix socket", int, 0.0, partial(self.puts, self.near, groups)),
             line("move from node to node", int, far, partial(self.moves, groups)),
         ]
 
 
 def beside_mooncake(group: Bytes, mooncake: peers.Mooncake | None, size: Size) -> list[Line]:
-    """A group on one machine, beside a batch of as many keys in another process there."""
+    """One key per block and TCP on both sides."""
     groups, numbers = max(2, size.transfers // 8), count()
 
     def line(name: str, bar: float, ours: Callable[[], Slice], theirs: Callable[[peers.Mooncake], None]) -> Line:
@@ -154,10 +160,20 @@ def beside_mooncake(group: Bytes, mooncake: peers.Mooncake | None, size: Size) -
 
     if mooncake:
         mooncake.put("there")
-    read = partial(repeated, lambda: group.near.get_into(group.there, group.buffer), groups)
+
+    def put() -> list[Key]:
+        keys = [Key("bench", "m", "chunks", Layout(), str(next(numbers)), 1) for _ in group.blocks]
+        done = group.far.put_many([(key, [block]) for key, block in zip(keys, group.blocks, strict=True)], node="n2")
+        assert not any(isinstance(each, Exception) for each in done)
+        return keys
+
+    def get() -> None:
+        assert len(group.far.load_prefix(there, buffers)) == len(there)
+
+    there, buffers = put(), list(map(bytearray, group.blocks))
     return [
-        line("get_into, beside Mooncake", 1.5, read, lambda store: store.get("there")),
-        line("put, beside Mooncake", 0.0, partial(group.puts, group.near, groups), lambda store: store.put(str(next(numbers)))),
+        line("batched get_into over TCP", 0.0, partial(repeated, get, groups), lambda store: store.get("there")),
+        line("batched put over TCP", 0.0, partial(repeated, put, groups), lambda store: store.put(str(next(numbers)))),
     ]
 
 
@@ -180,13 +196,13 @@ def beside_moves(cluster: LocalCluster, stack: ExitStack, size: Size) -> Line:
             groups.near.evict_cache(key)
         return done
 
-    name = "64 KiB read while its node's other groups are fetched"
-    return compare(name, Side("meanwhile", VERIFIED, busy), Side("on an idle node", VERIFIED, reads), size.rounds, 0.33)
+    name = "64 KiB read during migrations, against an idle node"
+    return compare(name, Side("busy node", "", busy), Side("idle node", "", reads), size.rounds, 0.33)
 
 
 def run(size: Size) -> Found:
     congestion = Path("/proc/sys/net/ipv4/tcp_congestion_control").read_text().strip()
-    found = Found(f"Whole groups, one after the other; loopback TCP ({congestion}), checksums by xxh3.")
+    found = Found(f"One call at a time; loopback TCP ({congestion}), xxh3 checksums.")
     ours, theirs = multiprocessing.Pipe()
     process = multiprocessing.get_context("spawn").Process(target=serve_raw, args=(theirs,), daemon=True)
     process.start()

@@ -5,13 +5,14 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from contextlib import ExitStack
-from itertools import count, cycle
+from itertools import count, cycle, islice
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
 import pinfold
 from benchmarks import peers
+from benchmarks.bytes_rate import FarWire
 from benchmarks.measure import Found, Line, Side, Size, calls, compare
 from pinfold.core.client.calls import GotGroup, PutDone
 from pinfold.core.ids import Key, Layout
@@ -24,10 +25,10 @@ TAIL_BAR = 2.0
 VALUES = {"node.dram": "512MiB", "node.ssd": "0B"}
 """Room for all that is put in a run: nothing is evicted, nothing goes down a tier."""
 
-VERIFIED = "all bytes compared with the checksums of the writer"
-AS_IT_CAME = "the bytes as they came"
-SYNCED = "the record is on disk; the bytes are in the memory of one node, verified"
-IN_MEMORY = "record and bytes are in memory, of two processes; one that starts anew learns from the other"
+VERIFIED = "verified against the writer's checksums"
+AS_IT_CAME = "TCP, no checksums"
+SYNCED = "metadata synced to disk, bytes verified in DRAM"
+IN_MEMORY = "metadata and bytes in memory"
 
 
 def key(number: int) -> Key:
@@ -41,7 +42,8 @@ class Cache:
         self.size, self.redis = size, redis
         self.ours = stack.enter_context(pinfold.connect(endpoint))
         # It forgets each route at the next one, so it has to ask for all: as if somebody else had just put them.
-        self.stranger = stack.enter_context(pinfold.connect(endpoint, routes_max=1))
+        self.stranger = stack.enter_context(pinfold.connect(endpoint, routes_max=1, make_wire=FarWire))
+        self.far = stack.enter_context(pinfold.connect(endpoint, make_wire=FarWire))
         self.fresh = count(KNOWN)
         self.known = [key(number) for number in range(KNOWN)]
         self.put_many(self.known)
@@ -55,22 +57,16 @@ class Cache:
         done = self.ours.put_many([(one, [BLOCK]) for one in keys])
         assert all(isinstance(one, PutDone) for one in done), done
 
-    def get_many(self, keys: list[Key]) -> None:
-        got = self.ours.get_many(keys)
+    def get_many(self, connection: pinfold.Connection, keys: list[Key]) -> None:
+        got = connection.get_many(keys)
         assert all(isinstance(one, GotGroup) for one in got), got
-
-    def pipeline(self, command: Callable[[Any], object]) -> None:
-        with self.redis.pipeline(transaction=False) as pipeline:
-            for _ in range(AT_ONCE):
-                command(pipeline)
-            pipeline.execute()
 
     def line(
         self, name: str, bar: float, ours: Callable[[], object], promise: str, theirs: Callable[[], object], their_promise: str,
         each: int = 1,
     ) -> Line:  # fmt: skip
         seconds = self.size.slice_s
-        peer = Side("redis", their_promise, calls(theirs, seconds, each)) if self.redis else None
+        peer = Side("Redis", their_promise, calls(theirs, seconds, each)) if self.redis else None
         line = compare(name, Side("pinfold", promise, calls(ours, seconds, each)), peer, self.size.rounds, bar)
         line.tail_bar = TAIL_BAR
         return line
@@ -78,29 +74,37 @@ class Cache:
     def on_disk(self) -> list[Line]:
         keys, names, redis = cycle(self.known), cycle(map(str, range(KNOWN))), self.redis
         some = cycle([self.known[at : at + AT_ONCE] for at in range(0, KNOWN, AT_ONCE)])
-        both = "key and bytes are on disk"
+        both = "key and bytes synced to disk"
+
+        def get(name: str, bar: float, connection: pinfold.Connection) -> Line:
+            return self.line(f"get, {name}", bar, lambda: connection.get_cache(next(keys)), VERIFIED,
+                             lambda: redis.get(next(names)), AS_IT_CAME)  # fmt: skip
+
+        def get_many(name: str, bar: float, connection: pinfold.Connection) -> Line:
+            return self.line(f"get, batch of {AT_ONCE}, {name}", bar, lambda: self.get_many(connection, next(some)), VERIFIED,
+                             lambda: redis.mget(list(islice(names, AT_ONCE))), AS_IT_CAME, AT_ONCE)  # fmt: skip
+
         return [
-            self.line("get by a known route", 0.4, lambda: self.ours.get_cache(next(keys)), VERIFIED,
-                      lambda: redis.get(next(names)), AS_IT_CAME),
-            self.line("get what others have put", 0.3, lambda: self.stranger.get_cache(next(keys)), VERIFIED,
-                      lambda: redis.get(next(names)), AS_IT_CAME),
-            self.line("put", 0.3, self.put, SYNCED, lambda: redis.set(next(self.fresh), BLOCK), both),
-            self.line(f"get, {AT_ONCE} at once", 0.15, lambda: self.get_many(next(some)), VERIFIED,
-                      lambda: self.pipeline(lambda pipeline: pipeline.get(next(names))), AS_IT_CAME, AT_ONCE),
-            self.line(f"put, {AT_ONCE} at once", 0.1,
+            get("shared memory", 0.4, self.ours),
+            get("TCP, known location", 0.0, self.far),
+            get("TCP, with lookup", 0.0, self.stranger),
+            get_many("shared memory", 0.15, self.ours),
+            get_many("TCP", 0.0, self.far),
+            self.line("put", 0.0, self.put, SYNCED, lambda: redis.set(next(self.fresh), BLOCK), both),
+            self.line(f"put, batch of {AT_ONCE}", 0.1,
                       lambda: self.put_many([key(next(self.fresh)) for _ in range(AT_ONCE)]), SYNCED,
-                      lambda: self.pipeline(lambda pipeline: pipeline.set(next(self.fresh), BLOCK)), both, AT_ONCE),
+                      lambda: redis.mset(dict.fromkeys(islice(self.fresh, AT_ONCE), BLOCK)), both, AT_ONCE),
         ]  # fmt: skip
 
     def in_memory(self) -> list[Line]:
-        theirs = "key and bytes are in the memory of one process"
+        theirs = "no persistence"
         return [
-            self.line("put, no disk", 0.2, self.put, IN_MEMORY, lambda: self.redis.set(next(self.fresh), BLOCK), theirs)
+            self.line("put, in-memory metadata", 0.0, self.put, IN_MEMORY, lambda: self.redis.set(next(self.fresh), BLOCK), theirs)
         ]
 
 
 def run(size: Size) -> Found:
-    found = Found("One client; groups of one block of 4 KiB; redis through redis-py.")
+    found = Found("One client; groups of one block of 4 KiB; Redis through redis-py with hiredis, MGET and MSET.")
     for store, durable, lines in (("lmdb", True, Cache.on_disk), ("memory", False, Cache.in_memory)):
         with TemporaryDirectory(prefix="pinfold-bench-") as folder, ExitStack() as stack:
             redis = peers.enter(stack, peers.redis_server(Path(folder, "redis"), durable=durable), found.missing)

@@ -49,26 +49,26 @@ def trace(name: str) -> Path:
     """A public trace. Raises Absent."""
     path = Path(os.environ.get("PINFOLD_TRACES", ROOT.parent / "shared" / "data")) / name
     if not path.is_file():
-        raise Absent(f"{name} is not here: set PINFOLD_TRACES to the folder of the public traces")
+        raise Absent(f"{name} is missing: set PINFOLD_TRACES to the folder of the public traces")
     return path
 
 
-def _library(name: str) -> Any:
+def library(name: str) -> Any:
     try:
         return import_module(name)
     except ImportError:
-        raise Absent(f"the library {name} is not here: pip install 'pinfold[bench]', as `make bench` does") from None
+        raise Absent(f"the library {name} is missing: pip install 'pinfold[bench]', as `make bench` does") from None
 
 
 @contextmanager
-def _child(program: str, package: str, arguments: Sequence[str]) -> Iterator[None]:
+def _child(program: str, package: str, arguments: Sequence[str]) -> Iterator[int]:
     if shutil.which(program) is None:
-        raise Absent(f"{program} is not here: on Debian, apt install {package}")
+        raise Absent(f"{program} is missing: on Debian, apt install {package}")
     # The kernel ends it if we are killed; Ctrl-C is for us alone.
     command = ["setpriv", "--pdeathsig", "KILL", program, *arguments]
     process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, process_group=0)
     try:
-        yield
+        yield process.pid
     finally:
         process.terminate()
         try:
@@ -91,13 +91,14 @@ def _until_up(ask: Callable[[], object], away: type[Exception]) -> None:
 
 
 @contextmanager
-def redis_server(folder: Path, *, durable: bool) -> Iterator[Any]:
+def redis_server(folder: Path, *flags: str, durable: bool) -> Iterator[Any]:
     """A redis-py client. `durable`: each answer waits for the disk; else nothing is kept."""
-    redis = _library("redis")
+    redis = library("redis")
+    library("hiredis")
     port = free_port()
     folder.mkdir()
     keep = ("--appendonly", "yes", "--appendfsync", "always") if durable else ()
-    arguments = ("--bind", "127.0.0.1", "--port", str(port), "--dir", str(folder), "--save", "", *keep)
+    arguments = ("--bind", "127.0.0.1", "--port", str(port), "--dir", str(folder), "--save", "", *keep, *flags)
     with _child("redis-server", "redis-server", arguments), redis.Redis(port=port) as client:
         _until_up(client.ping, redis.ConnectionError)
         yield client
@@ -114,7 +115,7 @@ class Etcd:
 @contextmanager
 def etcd(folder: Path) -> Iterator[Etcd]:
     """One member."""
-    aetcd = _library("aetcd")
+    aetcd = library("aetcd")
     port = free_port()
     own, others = f"http://127.0.0.1:{port}", f"http://127.0.0.1:{free_port()}"
     arguments = (
@@ -151,7 +152,7 @@ class Mooncake:
         return [f"{name}/{block}" for block in range(len(self._places[0]))]
 
 
-def _mooncake_store(port: int, room: int) -> Any:
+def mooncake_store(port: int, room: int) -> Any:
     os.environ.update(GLOG_minloglevel="3", MC_LOG_LEVEL="ERROR")
     store = import_module("mooncake.store").MooncakeDistributedStore()
     if store.setup("127.0.0.1", "P2PHANDSHAKE", room, 64 << 20, "tcp", "", f"127.0.0.1:{port}"):
@@ -160,7 +161,7 @@ def _mooncake_store(port: int, room: int) -> Any:
 
 
 def _mooncake_room(port: int, room: int, pipe: Connection) -> None:
-    store = _mooncake_store(port, room)
+    store = mooncake_store(port, room)
     pipe.send("ready")
     with suppress(EOFError):
         pipe.recv()
@@ -170,11 +171,20 @@ def _mooncake_room(port: int, room: int, pipe: Connection) -> None:
 @contextmanager
 def mooncake(blocks: int, size: int, room: int) -> Iterator[Mooncake]:
     """Mooncake Store with `room` bytes, and a client with a buffer for a group."""
+    with mooncake_servers(room) as (port, _, _):
+        store = mooncake_store(port, 0)
+        yield Mooncake(store, blocks, size)
+        store.close()
+
+
+@contextmanager
+def mooncake_servers(room: int, *flags: str) -> Iterator[tuple[int, int, int]]:
+    """The master's port, and the process IDs of the master and of the process that holds the memory."""
     if find_spec("mooncake") is None:
-        raise Absent("Mooncake is not here: apt install libibverbs1 libnuma1, pip install mooncake-transfer-engine-non-cuda")
+        raise Absent("Mooncake is missing: apt install libibverbs1 libnuma1, pip install mooncake-transfer-engine-non-cuda")
     port = free_port()
     arguments = ("--port", str(port), "--metrics_port", str(free_port()), "--rpc_address", "127.0.0.1", "--minloglevel", "2")
-    with _child(str(Path(sys.executable).with_name("mooncake_master")), "", arguments):
+    with _child(str(Path(sys.executable).with_name("mooncake_master")), "", (*arguments, *flags)) as master:
         ours, theirs = multiprocessing.Pipe()
         process = multiprocessing.get_context("spawn").Process(target=_mooncake_room, args=(port, room, theirs), daemon=True)
         _until_up(lambda: socket.create_connection(("127.0.0.1", port)).close(), OSError)  # a client that finds nobody gives up
@@ -182,9 +192,7 @@ def mooncake(blocks: int, size: int, room: int) -> Iterator[Mooncake]:
         theirs.close()
         try:
             ours.recv()
-            store = _mooncake_store(port, 0)
-            yield Mooncake(store, blocks, size)
-            store.close()
+            yield port, master, process.pid or 0
         finally:
             process.kill()
             process.join()

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import re
+import subprocess
 from collections.abc import Iterator, Mapping
 from html import escape
 from itertools import groupby
@@ -13,22 +15,27 @@ from time import strftime
 from benchmarks.measure import Found, Line, python
 from pinfold.job import plot
 
-ROW = "{:54}{:>8}{:>8}   {:<22}{:<13}{}"
 ROW_HIGH, BAR_HIGH = 26, 14
 
 
 def text(name: str, found: Found) -> Iterator[str]:
-    """The lines of a section. Below comparisons: what each side guarantees in them."""
-    yield f"\n== {name}: {found.about}"
-    yield from found.missing
-    if found.lines:
-        yield ROW.format("", "ours/s", "peer/s", "ratio: min median max", "bar", "p99/p50: ours, peer")
+    """A section as Markdown. Each table of comparisons is followed by what its two sides guarantee."""
+    yield f"\n`{name}`: {found.about}"
+    yield from (f"\nSkipped: {sentence}." for sentence in found.missing)
     for promises, lines in groupby(found.lines, _promises):
-        yield from map(_row, lines)
-        yield from (f"    {promise}" for promise in promises)
+        yield from _table([("Operation", "ops/s", "Baseline ops/s", "Ratio (min-max)", "p50 / p99, us"), *map(_row, lines)])
+        yield "\n" + " ".join(f"{promise}." for promise in promises)
     for table in found.tables:
-        yield f"\n{table.title}"
-        yield from (f"{row[0]:30}" + "".join(f"{_cell(cell):>15}" for cell in row[1:]) for row in (table.head, *table.rows))
+        yield f"\n**{table.title}**"
+        yield from _table([tuple(map(_cell, row)) for row in (table.head, *table.rows)])
+
+
+def _table(rows: list[tuple[str, ...]]) -> Iterator[str]:
+    widths = [max(3, *map(len, column)) for column in zip(*rows, strict=True)]
+    rule = ("-" * widths[0], *["-" * (width - 1) + ":" for width in widths[1:]])
+    yield ""
+    for first, *others in (rows[0], rule, *rows[1:]):
+        yield f"| {' | '.join([first.ljust(widths[0]), *map(str.rjust, others, widths[1:])])} |"
 
 
 def write(page: Path, name: str, found: Found) -> None:
@@ -38,28 +45,31 @@ def write(page: Path, name: str, found: Found) -> None:
     _, end, after = rest.partition(f"<!-- end of {mark} -->\n")
     if not end:
         raise SystemExit(f"{page} has no place for {mark}")
-    lines = [f"{strftime('%Y-%m-%d')}, {os.cpu_count()} cores, {python()}", *text(name, found)]
-    page.write_text("".join([before, begin, "```text\n", "\n".join(lines), "\n```\n", end, after]), encoding="utf-8")
+    page.write_text("".join([before, begin, "\n".join(text(name, found)), f"\n\n{_setting()}\n\n", end, after]), encoding="utf-8")
+
+
+def _setting() -> str:
+    model = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
+    commit = subprocess.getoutput("git rev-parse --short HEAD 2>/dev/null") or "unknown"
+    cores = f"{os.cpu_count()} cores ({model[1] if model else os.uname().machine}), load average {os.getloadavg()[0]:.1f}"
+    return f"Measured on {strftime('%Y-%m-%d')} at commit `{commit}`: {cores}, {python()}."
 
 
 def _promises(line: Line) -> list[str]:
     return [f"{side.name}: {side.promise}" for side in (line.ours, line.peer) if side and side.promise]
 
 
-def _row(line: Line) -> str:
+def _row(line: Line) -> tuple[str, ...]:
     ratios = line.ratios
     rates = [_rate(median(side.rates)) if side else "-" for side in (line.ours, line.peer)]
-    ratio = f"{ratios[0]:.3f}  {median(ratios):.3f}  {ratios[-1]:.3f}" if ratios else "-"
-    tails = ", ".join(f"{side.tail:.1f}" for side in (line.ours, line.peer) if side and side.latency.count)
-    return ROW.format(line.name, *rates, ratio, _told(line.bar, line.met), f"{tails} {_told('', line.tail_met)}").rstrip()
+    ratio = f"{median(ratios):.2f} ({ratios[0]:.2f}-{ratios[-1]:.2f})" if ratios else "-"
+    latency = line.ours.latency
+    times = f"{latency.percentile_us(500):,.0f} / {latency.percentile_us(990):,.0f}" if latency.count else "-"
+    return line.name, *rates, ratio, times
 
 
 def _rate(per_s: float) -> str:
     return f"{per_s:,.0f}" if per_s >= 100 else f"{per_s:.3g}"
-
-
-def _told(bar: float | str, met: bool | None) -> str:
-    return "" if met is None else f"{bar} {'met' if met else 'NOT MET'}"
 
 
 def _cell(cell: float | str) -> str:

@@ -8,7 +8,7 @@ from importlib import import_module
 
 import pytest
 
-from benchmarks import peers, show
+from benchmarks import engine_load, full_cache, peers, show
 from benchmarks.measure import Found, Side, Size, Slice, compare
 
 TINY = Size(rounds=2, slice_s=0.01, cycles=64, transfers=1, groups=2_000, churn=200, replays=1)
@@ -38,7 +38,16 @@ def test_two_sides_take_turns_and_the_ratio_is_that_of_neighbours() -> None:
 def test_without_a_peer_our_figures_stand_alone() -> None:
     line = compare("x", side("ours", [1, 2, 3], []), None, rounds=2, bar=0.5)
     assert (line.told()["peer"], line.told()["met"], line.told()["ours"]["per_s"]) == (None, None, 2.5)
-    assert "NOT MET" not in "".join(show.text("x", Found("", [line])))
+    assert "|x|2.5|-|-|" in "".join(show.text("x", Found("", [line]))).replace(" ", "")
+
+
+@pytest.mark.processes
+def test_the_engine_workload_counts_every_chunk_of_a_full_cache():
+    chains = [[0, *range(8 * number + 1, 8 * number + 8)] for number in range(20)]
+    empty, full = engine_load.replay(engine_load.TCP, 128 << 10, 64, chains, 1, 60)
+    assert (empty.counts["stored"], empty.counts["loaded"]) == (50, 6)
+    assert (full.counts["stored"], full.counts["loaded"], full.counts["lost"]) == (77, 11, 0)
+    assert full.cpu_per_gb > 0 < full.per_store(*full_cache.COMMITS)
 
 
 @pytest.mark.processes
