@@ -99,7 +99,7 @@ class Cache:
     def in_memory(self) -> list[Line]:
         theirs = "no persistence"
         return [
-            self.line("put, in-memory metadata", 0.0, self.put, IN_MEMORY, lambda: self.redis.set(next(self.fresh), BLOCK), theirs)
+            self.line("put, memory metadata", 0.0, self.put, IN_MEMORY, lambda: self.redis.set(next(self.fresh), BLOCK), theirs)
         ]
 
 

@@ -24,6 +24,7 @@ from typing import Any, Final
 from attrs import asdict, evolve
 
 from ..backends.filetier import parse_name
+from ..backends.runfiles import parse_link
 from ..chaos.history import History
 from ..core.answers import StatusReport
 from ..core.client.state import ClientConfig
@@ -68,6 +69,7 @@ def published(folder: Path) -> dict[CopyId, int]:
     """The copies that a node's disk has, whole, and the slots that each takes: its file, without the header. Records would not
     do: a group that is evicted while the node is away has none any more."""
     files = [(parse_name(path.name), path.stat().st_size) for path in folder.rglob("*")]
+    files += [(parse_name(link[0]), link[1].length) for path in folder.rglob("*") if (link := parse_link(path.name))]
     return {found[0]: size // SLOT_BYTES - 1 for found, size in files if found is not None and found[1]}
 
 

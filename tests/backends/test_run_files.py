@@ -49,7 +49,7 @@ def reopened(folder):
     tier = SsdTier(folder)
     report = tier.scan()
     tier.close()
-    assert not (report.damaged or report.foreign or report.unread or list(folder.glob("*.part")))
+    assert [*report.damaged, *report.foreign, *report.unread, *folder.glob("*.part")] == []
     return [found.copy.ordinal for found in report.found]
 
 

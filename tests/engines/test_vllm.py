@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from pinfold import CallFailed, Connection, Key, Layout, connect
+from pinfold.backends.runfiles import parse_link
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from tests.engines.forked import engine, prompt_of
 from tests.running import until
@@ -67,7 +68,8 @@ def flip(folder: Path, pattern: str) -> int:
     files = list(folder.rglob(pattern))
     for path in files:
         data = bytearray(path.read_bytes())
-        for at in range(len(data) - 48 * 1024 + 3, len(data), 64):
+        end = link[1].offset + link[1].length if (link := parse_link(path.name)) else len(data)
+        for at in range(end - 48 * 1024 + 3, end, 64):
             data[at] ^= 0x41
         path.write_bytes(data)
     return len(files)
