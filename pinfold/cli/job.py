@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Final, Self
 
 import click
 
-from ..core.directory.policies import POLICIES
+from ..core.directory.policies import ADAPTIVE, POLICIES
+from ..core.directory.state import DirectoryConfig
 from ..settings.units import about_size, parse_size_bytes
 from .shared import F, Given, pass_given, shared
 
@@ -108,7 +109,7 @@ def _job_options(command: F) -> F:
     return model(command)
 
 
-def _check_report(report: Path | None) -> None:
+def check_report(report: Path | None) -> None:
     if report is not None and not report.absolute().parent.is_dir():
         raise click.BadParameter(f"there is no folder {report.absolute().parent}", param_hint="--report")
 
@@ -176,7 +177,7 @@ def demo(
     """
     from ..job.demo import JobOptions, JobRun
 
-    _check_report(report)
+    check_report(report)
     count = requests if requests is not None or trace else REQUESTS
     options = JobOptions("demo", seed, trace, count, clients, group_blocks, block_bytes, keep=keep)
     return _run(given, lambda: JobRun(options, _say), _again(options), report)
@@ -214,7 +215,7 @@ def _run(given: Given, make: Callable[[], JobRun], command: list[str], page: Pat
 @click.option(
     "--capacity", callback=_capacity, metavar="SIZE|unbounded", help="Total node capacity: 64MiB, 1500blocks or unbounded."
 )
-@click.option("--policy", type=click.Choice(sorted(POLICIES)), default="lru", show_default=True, help="Eviction policy.")
+@click.option("--policy", type=click.Choice(sorted(POLICIES)), default=ADAPTIVE, show_default=True, help="Eviction policy.")
 @click.option("--clients", type=click.IntRange(1, 16), default=3, show_default=True, help="Number of client processes.")
 @_job_options
 @shared
@@ -227,7 +228,7 @@ def replay(
 
     By default the nodes hold a third of the trace's working set, and a shared store adds half of their capacity.
     """
-    _check_report(report)
+    check_report(report)
     if no_bytes and not embedded:
         raise click.UsageError("--no-bytes requires --embedded")
     count = requests if requests is not None or trace else REQUESTS
@@ -251,7 +252,8 @@ def _embedded(
     (seed, trace, count), (group_blocks, block_bytes, policy, capacity, with_bytes) = source, shape
     requests = load_requests(trace, seed, count)
     slots = slots_of(capacity, block_bytes, max(group_blocks, distinct_blocks(requests) // 3))
-    job = EmbeddedJob(group_blocks, slots, policy, with_bytes=with_bytes, block_bytes=block_bytes)
+    shipped = DirectoryConfig()
+    job = EmbeddedJob(group_blocks, slots, policy, shipped.high, shipped.low, with_bytes=with_bytes, block_bytes=block_bytes)
     said = -1
 
     def progress(done: int) -> None:
@@ -292,7 +294,7 @@ def soak(given: Given, minutes: float, seed: int, clients: int, keep: bool, repo
     from ..job.demo import JobOptions
     from ..job.soak import SoakRun
 
-    _check_report(report)
+    check_report(report)
     options = JobOptions("soak", seed, "", REQUESTS, clients, group_blocks=8, minutes=minutes, keep=keep)
     again = ["pinfold", "soak", "--minutes", f"{minutes:g}", "--seed", str(seed), "--clients", str(clients)]
     return _run(given, lambda: SoakRun(options, _say), again, report)

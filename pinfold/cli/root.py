@@ -26,6 +26,7 @@ MODULES: Final = {
     "backups": ("backup", "restore"),
     "keys": ("keys",),
     "job": ("demo", "replay", "soak"),
+    "plan": ("plan",),
     "checks": ("check", "simulate", "history"),
     "learn": ("learn",),
 }
@@ -34,6 +35,7 @@ MODULES: Final = {
 HEADINGS: Final = {
     "serve": "Server", "data": "Data", "holds": "Pinning", "moves": "Placement", "look": "Monitoring",
     "doctor": "Administration", "backups": "Administration", "keys": "Administration", "job": "Workload",
+    "plan": "Workload",
     "checks": "Verification", "learn": "Verification",
 }  # fmt: skip
 """The section of `pinfold --help` that lists each module's commands."""
