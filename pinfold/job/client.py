@@ -6,7 +6,7 @@
 With `hold` it stops while it has its pins, so that it can be killed then; `{"go": true}` lets it go on. At the end of stdin it
 closes its session and leaves.
 
-A request: locate the longest readable run from the front, pin and read it, put what is missing, release the request. Where the
+A request: the operations of `find_prefix` (with pins), `load_prefix`, `store_chain` and `release_request`. Where the
 cluster says why it can't, the request goes on without the cache (`degraded`); what nothing explains is a `problem`.
 """
 
@@ -19,11 +19,11 @@ from typing import Any, Final, TypeVar
 
 from attrs import define, evolve
 
-from ..backends.checksums import checksums
-from ..core.answers import Located, PrefixPinned, Route
-from ..core.client.calls import Ask, Do, GetGroup, GotGroup, PutDone, PutGroup, ReadRoute
-from ..core.commands import Locate, PinPrefix, ReleaseRequest, Spec, Unpin
-from ..core.ids import GroupId, HoldId, NodeName, Peer
+from ..client import chains
+from ..core.answers import Route
+from ..core.client.calls import Do, GotGroup, PutDone
+from ..core.commands import ReleaseRequest
+from ..core.ids import GroupId
 from . import workload
 from .calls import Caller, Outcome
 from .report import Tally
@@ -34,7 +34,7 @@ T = TypeVar("T")
 CALL_MS: Final = 8_000
 READ_MS: Final = 5_000
 AT_ONCE: Final = 32
-"""Reads or puts of one request that are on their way together."""
+"""Puts of one request that are on their way together."""
 
 EXPLAINED: Final = frozenset({
     "DeadlineReached", "Unreachable", "BreakerOpen", "AttemptsUsed", "NoSpace", "NodeNotReady", "SessionEnded", "HoldLost",
@@ -93,11 +93,10 @@ class ReplayingClient:
         self._degraded = False
         tally.requests += 1
         tally.blocks += len(request.hash_ids)
-        run = self._locate(found)
-        pinned = self._pin(run, name)
-        self._read(pinned, name)
+        run = self._find(found, name)
+        self._read(run)
         written = self._put(found[len(run) :], name)
-        yield [group.hex() for group in (*(route.group for route in pinned.routes), *written)]
+        yield [group.hex() for group in (*(route.group for route in run), *written)]
         self._one("unpin", Do(ReleaseRequest(name)), CALL_MS)
         tally.degraded += self._degraded
         for counter, before in self._noted.items():
@@ -105,47 +104,21 @@ class ReplayingClient:
             setattr(tally, counter, getattr(tally, counter) + now - before)
             self._noted[counter] = now
 
-    def _locate(self, found: Sequence[workload.Member]) -> tuple[Route, ...]:
-        groups = tuple(member.group for member in found)
-        outcome = self._one("locate", Ask(Locate(Peer(""), "", groups, near=NodeName(self.job.near))), CALL_MS)
-        if not isinstance(outcome.value, Located):
-            return ()
-        for route in outcome.value.routes:
+    def _find(self, chain: Sequence[workload.Member], name: str) -> list[Route]:
+        run = workload.find_prefix(chain, name, lambda op: self._one("pin", op, CALL_MS).value)
+        for route in run:
             self.tally.hit_blocks += route.blocks
             tier = route.tier.name.lower()
             self.tally.hit_blocks_by_tier[tier] = self.tally.hit_blocks_by_tier.get(tier, 0) + route.blocks
-        return outcome.value.routes
-
-    def _pin(self, run: Sequence[Route], name: str) -> PrefixPinned:
-        """Pins on what of the run can still be pinned; it may have become less since it was located."""
-        nothing = PrefixPinned((), HoldId(0, 0, 0), 0)
-        if not run:
-            return nothing
-        body = PinPrefix(tuple(route.group for route in run), name, NodeName(self.job.near))
-        outcome = self._one("pin", Do(body), CALL_MS)
-        if not isinstance(outcome.value, PrefixPinned):
-            return nothing
-        self._degraded |= len(outcome.value.routes) < len(run)
-        return outcome.value
+        return run
 
     # ---- reading ---------------------------------------------------------------------------------------------
 
-    def _read(self, pinned: PrefixPinned, name: str) -> None:
-        """Read the run; what lies in the store is brought to a node first, and pinned there."""
-        direct = [route for route in pinned.routes if route.address]
-        outcomes = zip(direct, self._reads(direct), strict=True)
-        again = [route for route, outcome in outcomes if not self._verify(route.group, route.blocks, outcome)]
-        stored = [(route, hold) for route, hold in zip(pinned.routes, pinned.holds, strict=True) if not route.address]
-        for _, hold in stored:
-            self._one("unpin", Do(Unpin(hold)), CALL_MS)
-        for route in [*again, *(route for route, _ in stored)]:
-            ask = GetGroup(route.group, near=NodeName(self.job.near), request=name, keep_pin=True)
-            outcome = self._one("get" if route.address else "bring", ask, READ_MS)
+    def _read(self, run: Sequence[Route]) -> None:
+        """The operations of `load_prefix`."""
+        loads = [load.op for load in chains.loads([route.group for route in run], None)]
+        for route, outcome in zip(run, self._many("get", loads, READ_MS), strict=True):
             self._degraded |= not self._verify(route.group, route.blocks, outcome)
-
-    def _reads(self, routes: Sequence[Route]) -> list[Outcome]:
-        together = ([ReadRoute(route) for route in batch] for batch in batches(routes))
-        return [outcome for ops in together for outcome in self._many("get", ops, READ_MS)]
 
     def _verify(self, group: GroupId, blocks: int, outcome: Outcome) -> bool:
         """Every byte of every block. False where the cluster did not give them."""
@@ -170,17 +143,11 @@ class ReplayingClient:
         """Put groups from the front until one fails: those behind it would be of no use. Gives those that were put, pinned."""
         written: list[GroupId] = []
         for batch in batches(missing):
-            outcomes = self._many("put", [self._put_op(member, name) for member in batch], CALL_MS)
+            outcomes = self._many("put", workload.puts(batch, request=name, keep_pin=True), CALL_MS)
             written += [outcome.value.group for outcome in outcomes if isinstance(outcome.value, PutDone)]
             if any(outcome.refusal is not None for outcome in outcomes):
                 break
         return written
-
-    def _put_op(self, member: workload.Member, name: str) -> PutGroup:
-        spec = Spec(member.group, member.key, member.sizes, tuple(map(str, member.hash_ids)), name, parent=member.parent)
-        data = tuple(workload.payload(member.group, block, self.job.block_bytes) for block in range(member.key.blocks))
-        sums = checksums(spec.checksum, data)
-        return PutGroup(spec, sums, data, NodeName(""), request=name, keep_pin=True)
 
     # ---- calls -----------------------------------------------------------------------------------------------
 

@@ -26,6 +26,7 @@ from typing import Any, Final
 
 from attrs import asdict, define
 
+from ..core.directory.policies import ADAPTIVE
 from ..core.errors import WorldError
 from ..core.ids import SLOT_BYTES, GroupId, slots_of
 from ..metrics import DIRECTORY
@@ -63,7 +64,7 @@ class JobOptions:
     group_blocks: int = 4
     block_bytes: int = 4_096
     capacity: int | None = 0
-    policy: str = "lru"
+    policy: str = ADAPTIVE
     faults: bool = True
     keep: bool = False
     minutes: float = 0.0
@@ -82,8 +83,7 @@ class Room:
         """A third of a node is DRAM, the rest SSD; what a node keeps back for its own moves is added to it (rule 11). The store
         is half as large as the nodes together."""
         node = max(capacity // len(NODES), NODE_SLOTS_MIN, 4 * group_blocks)
-        slack = 2 * group_blocks
-        return cls(node // 3 + slack, node - node // 3, max(len(NODES) * node // 2, 4 * group_blocks))
+        return cls(node // 3 + group_blocks, node - node // 3, max(len(NODES) * node // 2, 4 * group_blocks))
 
 
 def room_of_a_block(block_bytes: int) -> int:

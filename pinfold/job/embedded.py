@@ -13,11 +13,11 @@ from typing import Any
 
 from attrs import define
 
-from ..backends.checksums import checksums
-from ..core.answers import Located, PrefixPinned, Route
-from ..core.client.calls import Ask, Do, Done, Failed, GotGroup, PutDone, PutGroup, ReadRoute
+from ..client import chains
+from ..core.answers import Route
+from ..core.client.calls import Do, Done, Failed, GotGroup, PutDone
 from ..core.client.state import ClientConfig
-from ..core.commands import Locate, PinPrefix, ReleaseRequest, Spec
+from ..core.commands import ReleaseRequest
 from ..core.directory import invariants
 from ..core.directory.state import DirectoryConfig, GroupRecord
 from ..core.ids import Peer, Tier, slots_of
@@ -98,18 +98,12 @@ class EmbeddedRun:
         found = workload.members(request, self.job.group_blocks, self.family)
         tally.requests += 1
         tally.blocks += len(request.hash_ids)
-        located = self._call("locate", Ask(Locate(Peer(""), "", tuple(member.group for member in found))))
-        assert isinstance(located, Located)
-        run = located.routes
+        run = workload.find_prefix(found, name, lambda op: self._call("pin", op))
         for route in run:
             tally.hit_blocks += route.blocks
             tier = route.tier.name.lower()
             tally.hit_blocks_by_tier[tier] = tally.hit_blocks_by_tier.get(tier, 0) + route.blocks
-        if run:
-            pinned = self._call("pin", Do(PinPrefix(tuple(route.group for route in run), name)))
-            assert isinstance(pinned, PrefixPinned), pinned
-            for route in pinned.routes:
-                self._read(route)
+            self._read(route)
         for at, member in enumerate(found[len(run) :]):
             if not self._put(member, name):
                 self.skipped += len(found) - len(run) - at
@@ -117,7 +111,7 @@ class EmbeddedRun:
         self._call("unpin", Do(ReleaseRequest(name)))
 
     def _read(self, route: Route) -> None:
-        got = self._call("get", ReadRoute(route))
+        got = self._call("get", chains.loads([route.group], None)[0].op)
         if not isinstance(got, GotGroup):
             self.report.problems.append(f"a pinned copy {route.copy} could not be read: {got}")
             return
@@ -128,13 +122,8 @@ class EmbeddedRun:
                 self.report.tally.wrong_bytes += self.job.block_bytes
 
     def _put(self, member: workload.Member, name: str) -> bool:
-        spec = Spec(member.group, member.key, member.sizes, tuple(map(str, member.hash_ids)), name, parent=member.parent)
-        data: tuple[bytes, ...] = ()
-        sums = tuple(member.hash_ids)
-        if self.job.with_bytes:
-            data = tuple(workload.payload(member.group, block, self.job.block_bytes) for block in range(member.key.blocks))
-            sums = checksums(spec.checksum, data)
-        return isinstance(self._call("put", PutGroup(spec, sums, data, request=name, keep_pin=True), PUT_MS), PutDone)
+        [put] = workload.puts([member], with_bytes=self.job.with_bytes, request=name, keep_pin=True)
+        return isinstance(self._call("put", put, PUT_MS), PutDone)
 
     def _call(self, operation: str, op: Any, timeout_ms: int = 60_000) -> Any:
         """One call; its value, or the refusal that it met (counted)."""

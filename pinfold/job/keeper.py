@@ -53,7 +53,8 @@ class Keeper(ReplayingClient):
 
     def keep(self, count: int) -> int:
         """Put so many new groups. Gives how many of these puts were acknowledged."""
-        outcomes = self._many("put", [self._put_op(self._fresh(), NEW) for _ in range(count)], CALL_MS)
+        puts = [workload.puts([self._fresh()], request=NEW, keep_pin=True)[0] for _ in range(count)]
+        outcomes = self._many("put", puts, CALL_MS)
         acknowledged = [outcome.value.group for outcome in outcomes if isinstance(outcome.value, PutDone)]
         self.kept |= dict.fromkeys(acknowledged)
         self.unread |= dict.fromkeys(acknowledged)

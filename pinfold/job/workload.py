@@ -7,14 +7,17 @@ that a seed means the same workload on every machine, Python and hash seed (DET-
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache
 from hashlib import shake_128
 from typing import Any
 
-from attrs import define, field
+from attrs import define, evolve, field
 
+from ..client import chains
+from ..core.answers import PrefixPinned, Route
 from ..core.chance import GAMMA, splitmix64
+from ..core.client.calls import Op, PutGroup
 from ..core.ids import GroupId, Key, Layout, group_id
 from .trace import BLOCK_TOKENS, TraceRequest
 
@@ -192,6 +195,31 @@ def members(request: TraceRequest, group_blocks: int, family: Family) -> list[Me
         found.append(Member(group, key, (family.block_bytes,) * chunk.blocks, parent, chunk.hash_ids))
         parent = group
     return found
+
+
+def puts(chain: Sequence[Member], *, with_bytes: bool = True, **options: Any) -> list[PutGroup]:
+    """The operations of `store_chain` for these chunks. Without bytes, the hash IDs stand in for checksums."""
+    groups = [
+        (one.key, [payload(one.group, block, size) if with_bytes else b"x" for block, size in enumerate(one.sizes)])
+        for one in chain
+    ]
+    found = []
+    for one, request in zip(chain, chains.puts(groups, [one.parent for one in chain], **options), strict=True):
+        op = request.op
+        assert isinstance(op, PutGroup)
+        found.append(op if with_bytes else evolve(op, spec=evolve(op.spec, sizes=one.sizes), checksums=one.hash_ids, data=()))
+    return found
+
+
+def find_prefix(chain: Sequence[Member], request: str, call: Callable[[Op], Any]) -> list[Route]:
+    """Run the operations of `find_prefix` through `call`, and return the routes of the pinned prefix. A refusal ends it."""
+    routes: chains.Routes = []
+    for lookup in chains.lookups([one.group for one in chain], request, True):
+        answer = call(lookup.op)
+        if not isinstance(answer, PrefixPinned):
+            break
+        routes += lookup.finish(answer)
+    return list(filter(None, routes[: chains.prefix_length(routes)]))
 
 
 # ---- bytes ---------------------------------------------------------------------------------------------------

@@ -13,7 +13,7 @@ from pinfold.job.report import Report
 from pinfold.job.trace import TraceRequest, read_trace
 from pinfold.job.workload import Shape, generate
 from tests.job.test_reference_cache import NaiveCache
-from tests.reference_cache import Prefix, replay
+from tests.reference_cache import Prefix, ReferenceCache
 
 ROOT = Path(__file__).resolve().parents[2]
 SMALL = Shape(sessions=3, system_prompts=2, system_tokens_max=2_000, user_tokens_max=2_500, turns_max=4, context_max=12_000)
@@ -31,10 +31,24 @@ def counts(report: Report) -> tuple[object, ...]:
     return (report.tally.blocks, report.tally.hit_blocks, report.evictions, report.settings["skipped_groups"])
 
 
+class ChainCache(ReferenceCache):
+    """Also refuses the rest of a prompt that fills the cache on its own."""
+
+    def _put(self, key, parent):
+        size, position = key[1], len(self.pinned)
+        if self.capacity and position == len(self.present) > 0:
+            is_long = (position + 1) * size * 1000 > self.capacity * self.low
+            if is_long and (self.used + size) * 1000 > self.capacity * self.high:
+                return False
+        return super()._put(key, parent)
+
+
 def expected(
     requests: Sequence[TraceRequest], group_blocks: int, capacity: int | None, high: int, low: int
 ) -> tuple[object, ...]:
-    cache = replay([request.hash_ids for request in requests], group_blocks, capacity, high, low)
+    cache = ChainCache(capacity, high, low)
+    for request in requests:
+        cache.request(request.hash_ids, group_blocks)
     return (cache.blocks, cache.hit_blocks, cache.evictions, cache.skipped)
 
 
@@ -83,7 +97,7 @@ def test_no_capacity_bound_means_no_eviction_and_nothing_skipped() -> None:
 
 
 class PolicyCache(NaiveCache):
-    """The naive cache with another idea of who goes first. A hit is two uses (it is located and pinned), a write one."""
+    """The naive cache with another idea of who goes first. A hit or a write is one use."""
 
     def __init__(self, policy: str, capacity: int) -> None:
         super().__init__(capacity, 950, 900)
@@ -91,13 +105,6 @@ class PolicyCache(NaiveCache):
         self.evictions = 0
         self.uses: dict[Prefix, int] = {}
         self.made: dict[Prefix, int] = {}
-
-    def serve(self, keys: Sequence[Prefix], pinned: set[Prefix]) -> None:
-        for key in keys:
-            if key not in self.there:
-                break
-            self.uses[key] += 1
-        super().serve(keys, pinned)
 
     def touch(self, key: Prefix, parent: Prefix | None, pinned: set[Prefix]) -> None:
         if key not in self.there:
