@@ -294,6 +294,8 @@ class Locate:
     near: NodeName = NodeName("")
     chain: bool = added(False)
     """The groups are one request's prefix chain, which the eviction policy and the usable hit rate count as such."""
+    prefetch: bool = added(False)
+    """Start loading every group found into memory. A `chain` lookup does so for its usable prefix."""
 
 
 @define

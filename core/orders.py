@@ -183,4 +183,12 @@ class PeerGone:
     incarnation: int
 
 
-DirectoryNotice = Registered | NameTaken | OtherCluster | HeartbeatSeen | RegisterAgain | FencedOff | PeerGone
+@define
+class Prefetch:
+    """These copies will be read soon, in this order. A hint, so it is neither fenced nor repeated."""
+
+    shard: int
+    copies: tuple[CopyId, ...]
+
+
+DirectoryNotice = Registered | NameTaken | OtherCluster | HeartbeatSeen | RegisterAgain | FencedOff | PeerGone | Prefetch

@@ -179,6 +179,9 @@ def _follow(cast: Cast, script: Script, site: ActorSite, one: Instruction, which
             return None
         close = c.CloseSession(Peer(f"client/{name}"), "close", site.session)
         return Move(label, FREE, dead(site), ((DIRECTORY, close),))
+    if one.verb == "prefetch":
+        query = c.Locate(Peer(f"client/{name}"), "prefetch", (cast.specs[cast.groups.index(one.group)].group,), prefetch=True)
+        return Move(label, FREE, evolve(site, line=site.line + 1), ((DIRECTORY, query),))
     if one.verb in COMMANDS:
         if site.ended or not _has_subject(cast, site, one):
             return None
@@ -297,7 +300,7 @@ def _instruction(world: str, text: str, groups: Sequence[str], places: Sequence[
     is_async = bool(words) and words[0] == "async"
     words = words[is_async:]
     verb = words[0] if words else ""
-    if verb not in (*COMMANDS, *REQUESTS, *ENDS):
+    if verb not in (*COMMANDS, *REQUESTS, *ENDS, "prefetch"):
         raise WorldFileError(f"world {world}: unknown instruction {text!r}")
     group = place = flag = ""
     for word in words[1:]:

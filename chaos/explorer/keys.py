@@ -88,7 +88,7 @@ def directory_key(state: DirectoryState) -> Key:
         tuple(state.shrunk),
         tuple(state.easing.items()),
         tuple([(tuple(map(plain.pack, one.commands)), one.claims) for one in state.deferred.values()]),
-        (tuple(state.slow_to_free), tuple(state.common_heads)),
+        (tuple(state.slow_to_free), tuple(state.common_heads), tuple(state.prefetches.items())),
         tuple(sorted(state.crowding.items())),
         tuple(sorted(state.in_vain.items())),
         state.short_of_room,

@@ -175,7 +175,7 @@ def drain(run: Run, client: int, node: int, flag: int) -> None:
 
 def locate(run: Run, client: int, group: int, flag: int) -> None:
     groups = tuple(spec.group for spec in SPECS[group:])
-    _ask(run, client, Ask(c.Locate(QUERY, "", groups, prefix=bool(flag))))
+    _ask(run, client, Ask(c.Locate(QUERY, "", groups, prefix=bool(flag), prefetch=True)))
 
 
 def look(run: Run, client: int, group: int, kind: int) -> None:

@@ -130,7 +130,8 @@ def watermarks(turn: Turn, place: NodeName) -> tuple[int, int]:
 def overflows(turn: Turn, place: NodeName) -> bool:
     """Is this a node whose victims move to a shared store?"""
     state, config = turn.state, turn.config
-    return config.spill and place in state.nodes and any(is_store(turn, store) for store in state.nodes[place].stores)
+    node = state.nodes.get(place)
+    return config.spill and node is not None and any(store.overflow and store.name in node.stores for store in config.stores)
 
 
 def stores_with_room(turn: Turn, node: Node, slots: int) -> list[NodeName]:

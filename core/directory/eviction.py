@@ -193,7 +193,7 @@ def _evict(turn: Turn, group: Group) -> bool:
 def _spill(turn: Turn, group: Group) -> bool:
     """Start moving a victim to a shared store that has space."""
     slots = group.spec.slots
-    for store in turn.config.stores if group.state is LOCAL else ():
+    for store in [store for store in turn.config.stores if store.overflow] if group.state is LOCAL else ():
         if capacity.has_room(turn, store.name, slots) and moving.begin(turn, group, store.name, cause=Cause.PRESSURE) is None:
             turn.count("spills")
             return True

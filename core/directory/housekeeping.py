@@ -9,7 +9,22 @@ from __future__ import annotations
 from itertools import chain, islice
 
 from ..ids import CopyId, GroupId, Reason, Role, State
-from . import draining, eviction, heads, holds, ledger, membership, moving, purging, queries, ranking, reconcile, sessions, usage
+from . import (
+    draining,
+    eviction,
+    heads,
+    holds,
+    ledger,
+    membership,
+    moving,
+    prefetch,
+    purging,
+    queries,
+    ranking,
+    reconcile,
+    sessions,
+    usage,
+)
 from .indexes import stays
 from .ledger import copy_in, happen, read_off
 from .state import OWN
@@ -46,6 +61,7 @@ def tick(turn: Turn) -> None:
     for node in [node for node in state.nodes.values() if node.draining]:
         draining.drain(turn, node)
     heads.replicate(turn)
+    prefetch.advance(turn)
     usage.save(turn)
     if repairs:
         _stores(turn)

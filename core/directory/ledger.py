@@ -286,7 +286,7 @@ def forget(turn: Turn, g: Group) -> Refusal | None:
     turn.next_revision()
     del state.groups[g.id]
     state.copies.pop(g.id, None)
-    for soft in (state.access, state.unsaved, state.last_used, state.common_heads):
+    for soft in (state.access, state.unsaved, state.last_used, state.common_heads, state.prefetches):
         soft.pop(g.id, None)
     unindex(state, g)
     leave_order(state.in_order, g.id)

@@ -8,7 +8,7 @@ from ..answers import ItemAnswer, Pinned, PrefixPinned, Referred, Route
 from ..commands import Pin, PinPrefix, Ref
 from ..errors import Refusal
 from ..ids import AUTHORITATIVE, NO_COPY, CopyId, GroupId, HoldId, HoldKind, MovePolicy, NodeName, Reason, SessionId, State
-from . import holds, indexes
+from . import holds, indexes, prefetch
 from .ledger import NO_COPIES, copy_in, read_off, why_not
 from .moving import end_incoming
 from .rows import NOWHERE, Known, is_readable
@@ -121,14 +121,16 @@ def pin_prefix(turn: Turn, session: SessionId, first: HoldId, body: PinPrefix) -
     if routes:
         turn.next_revision(len(routes))
         holds.take_run(turn, first, tuple([found.copy for found in routes]), body.request)
-    note_lookup(turn, body.groups, routes, chain=body.chain)
+    note_lookup(turn, body.groups, routes, body.near, chain=body.chain)
     return PrefixPinned(tuple(routes), first, turn.revision, tuple(others))
 
 
-def note_lookup(turn: Turn, groups: tuple[GroupId, ...], routes: list[Route], *, chain: bool) -> None:
-    """Record the use of what a lookup of `groups` has found."""
+def note_lookup(turn: Turn, groups: tuple[GroupId, ...], routes: list[Route], near: NodeName, *, chain: bool) -> None:
+    """Record the use of what a lookup of `groups` has found, and prefetch the usable prefix of a chain."""
     if chain:
-        use_chain(turn, groups, next((at for at, found in enumerate(routes) if found.group != groups[at]), len(routes)))
+        usable = next((at for at, found in enumerate(routes) if found.group != groups[at]), len(routes))
+        use_chain(turn, groups, usable)
+        prefetch.request(turn, routes[:usable], near)
     else:
         touch(turn, *[found.group for found in routes])
 

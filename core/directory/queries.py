@@ -23,7 +23,7 @@ from ..commands import Await, Describe, ListGroups, Locate, Status
 from ..errors import Refusal
 from ..ids import NO_COPY, CopyId, GroupId, NodeName, Peer, Reason, Role, State, Tier
 from ..selection import matches
-from . import capacity, pinning, table
+from . import capacity, pinning, prefetch, table
 from .holds import find, line_of
 from .indexes import drop_from, ids_after
 from .ledger import NO_COPIES, authority_of, copy_in
@@ -53,7 +53,9 @@ def locate(turn: Turn, event: Locate) -> QueryAnswer:
         if event.prefix:
             break
     if event.touch:
-        pinning.note_lookup(turn, event.groups, routes, chain=event.chain)
+        pinning.note_lookup(turn, event.groups, routes, event.near, chain=event.chain)
+    if event.prefetch:
+        prefetch.request(turn, routes, event.near)
     return Located(tuple(routes), tuple(missing))
 
 

@@ -45,6 +45,8 @@ def report(turn: Turn, event: Report) -> None:
     if node is None:
         membership.refuse_incarnation(turn, event.node, event.incarnation)
         return
+    if turn.state.prefetches:
+        turn.wake(turn.now)
     for fact in event.facts:
         refusal = _fact(turn, node, fact)
         if refusal is not None:

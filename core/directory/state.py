@@ -447,6 +447,8 @@ class DirectoryState:
     """Groups that have a priority, per tenant."""
     common_heads: dict[GroupId, None] = _dict()
     """Heads that may need a second copy (`heads.py`)."""
+    prefetches: dict[GroupId, NodeName | None] = _dict()
+    """Groups to load from a shared store, oldest first, with the preferred node; None once started (`prefetch.py`)."""
     deferred: dict[SessionId, Deferred] = _dict()
     claimed: dict[NodeName, int] = _dict()
     """Slots that deferred commands wait for."""
@@ -529,6 +531,8 @@ class StoreSpec:
 
     name: NodeName
     capacity: int
+    overflow: bool = True
+    """Whether full nodes spill to it, if `DirectoryConfig.spill` is set."""
 
 
 @define(frozen=True)

@@ -86,7 +86,7 @@ def capacity_in_groups(turn: Turn) -> int:
     """How many groups of the present mean size the cluster can hold."""
     state, config = turn.state, turn.config
     slots = sum([node.capacity for node in state.nodes.values() if node.alive and not node.draining])
-    slots += sum([store.capacity for store in config.stores]) if config.spill else 0
+    slots += sum([store.capacity for store in config.stores if store.overflow]) if config.spill else 0
     return min(config.groups_max, slots * len(state.group_of) // max(1, sum(state.used.values())))
 
 

@@ -285,6 +285,7 @@ HANDLERS: Final[dict[type, Handler]] = {
     orders.HeartbeatSeen: links.heartbeat_seen,
     orders.RegisterAgain: links.register_again,
     orders.FencedOff: links.fenced_off,
+    orders.Prefetch: tiers.prefetch,
     orders.PeerGone: guards.peer_gone,
     requests.Write: unless_fenced(io.write),
     requests.EndWrite: unless_fenced(io.end_write),

@@ -55,7 +55,7 @@ def write(turn: Turn, request: Write) -> None:
         return
     reason, check = why_unwritable(copy, request.client)
     if check == "has_space":
-        _park(turn, request)
+        turn.park(request)
         return
     if reason or copy is None:
         turn.deny(request, reason, check=check)
@@ -86,18 +86,6 @@ def write(turn: Turn, request: Write) -> None:
             manifest=request.manifest,
         )  # fmt: skip
         turn.transfer(StoreBlocks(job, instance, copy.spec, request.blocks, request.checksums, request.data))
-
-
-def _park(turn: Turn, request: Write) -> None:
-    """Keep a write until its copy has a place (`admission.admit`)."""
-    queue = turn.state.waiting
-    waiting = queue[request.copy]
-    if any(parked.token == request.token for parked in waiting.writes):
-        turn.drop()
-    elif sum([len(each.writes) for each in queue.values()]) >= turn.config.writes_max:
-        turn.deny(request, "Overloaded", check="writes_max")
-    else:
-        queue[request.copy] = evolve(waiting, writes=(*waiting.writes, request))
 
 
 def _has_them(copy: Copy, request: Write) -> bool:

@@ -12,7 +12,7 @@ from ..events import InstanceCloned, InstanceVerified, PeerUnreachable, WorkFail
 from ..evolve import evolve
 from ..ids import CopyId, Peer, Reason, Tier
 from ..orders import Fetch, Order, Reserve, Spill
-from ..reports import Condition, CopyDone, CopyFailed, Sealed
+from ..reports import Condition, CopyDone, CopyFailed, Sealed, TierChanged
 from ..requests import Blocks, NodeRefused, Read
 from .freeing import let_go, place_is_bad, settle
 from .io import bad_blocks, become_verified, note_stored, verify
@@ -34,6 +34,8 @@ def start(turn: Turn, body: Reserve | Fetch, tier: Tier | None) -> None:
             _fail_at_once(turn, body, Reason.FAILED)
             return
     place = None if tier is None else turn.allocate(body.copy, body.spec, tier)
+    if tier is not None and tier is not body.tier and len(turn.config.tiers) > 1:
+        turn.tell(TierChanged(body.copy, tier), body.copy.shard)  # the directory prefetches by this hint
     if place is None:
         _fail_at_once(turn, body, Reason.NO_SPACE)
     elif isinstance(body, Reserve):

@@ -21,6 +21,7 @@ from ..errors import InvariantViolation
 from ..events import EndAsked, InstanceCloned, WorkFailed
 from ..evolve import evolve
 from ..ids import SLOT_BYTES, CopyId, Reason, Tier, slots_of
+from ..orders import Prefetch
 from ..reports import Condition, TierChanged
 from .allocator import count_of, give
 from .freeing import place_is_bad, settle, step_down
@@ -202,6 +203,20 @@ def promote(turn: Turn, copy: Copy) -> None:
         if can_hold(turn, copy.spec, room.tier):
             turn.state.promotions[copy.id] = (room.tier, copy.spec.slots)
             return
+
+
+def prefetch(turn: Turn, hint: Prefetch) -> None:
+    """Promote the first copies, up to half of the memory, so that a long chain does not displace its own start."""
+    state = turn.state
+    budget = sum([room.slots for room in turn.config.tiers[:-1]])
+    for copy in filter(None, map(state.copies.get, hint.copies)):
+        if budget <= 0:
+            return
+        budget -= 2 * copy.spec.slots
+        for warmth in state.warmth.values():
+            if copy.id in warmth:
+                warmth.move_to_end(copy.id)
+        promote(turn, copy)
 
 
 def _start_promotions(turn: Turn) -> None:

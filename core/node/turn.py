@@ -14,7 +14,7 @@ from ..errors import InvariantViolation, Refusal
 from ..evolve import evolve
 from ..ids import NO_COPY, CopyId, NodeName, Peer, Tier
 from ..reports import Fact, Lasting, Report, TierFill
-from ..requests import Let, ListCopies, NodeAnswer, NodeRefused, NodeRequest, NodeStat
+from ..requests import Let, ListCopies, NodeAnswer, NodeRefused, NodeRequest, NodeStat, Write
 from .allocator import take
 from .state import Copy, Kind, Link, NodeConfig, NodeState, Place, Stage, Work, fills, place_of
 
@@ -164,6 +164,17 @@ class Turn:
         self.state.slots[tier], numbers = taken
         slab = next(room.slab for room in self.config.tiers if room.tier == tier)
         return Place(Instance(copy, tier, numbers if slab else ()), numbers, Stage.FILLING)
+
+    def park(self, request: Write) -> None:
+        """Keep a write until its copy has a place (`admission.admit`)."""
+        queue = self.state.waiting
+        waiting = queue[request.copy]
+        if any(parked.token == request.token for parked in waiting.writes):
+            self.drop()
+        elif sum([len(each.writes) for each in queue.values()]) >= self.config.writes_max:
+            self.deny(request, "Overloaded", check="writes_max")
+        else:
+            queue[request.copy] = evolve(waiting, writes=(*waiting.writes, request))
 
     def stop_waiting(self, copy: CopyId, reason: str, check: str) -> None:
         """Remove a copy from the admission queue and refuse its parked writes."""

@@ -318,6 +318,14 @@ class Connection(Base):
         """
         return [route for part in chains.lookups(chain, request, new_request) for route in self._run(part, timeout_ms)]
 
+    def prefetch(self, groups: Sequence[Group], *, near: str = "", timeout_ms: int = 0) -> int:
+        """Start loading groups from SSD and shared stores into memory, and return how many of them are cached in any tier.
+
+        This is a hint, and does not wait for the data. Groups from a shared store go to node `near`, if given. `find_prefix`
+        prefetches its prefix without this call.
+        """
+        return sum([self._run(part, timeout_ms) for part in chains.prefetches(groups, near)])
+
     def load_prefix(self, chain: Sequence[Group], buffers: Sequence[Any] | None = None, *, timeout_ms: int = 0) -> list[GotGroup]:
         """Read chunks in parallel, into `buffers` if given, and return those before the first one that could not be read."""
         results = self._run_all(chains.loads(chain, buffers), timeout_ms)

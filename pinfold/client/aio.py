@@ -203,6 +203,9 @@ class AsyncConnection(Base):
     ) -> list[a.Route | None]:
         return [route for part in chains.lookups(chain, request, new_request) for route in await self._run(part, timeout_ms)]
 
+    async def prefetch(self, groups: Sequence[Group], *, near: str = "", timeout_ms: int = 0) -> int:
+        return sum([await self._run(part, timeout_ms) for part in chains.prefetches(groups, near)])
+
     async def load_prefix(
         self, chain: Sequence[Group], buffers: Sequence[Any] | None = None, *, timeout_ms: int = 0
     ) -> list[GotGroup]:

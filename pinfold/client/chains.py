@@ -11,7 +11,7 @@ from typing import Any, Final
 from ..core import commands as c
 from ..core.answers import Route
 from ..core.client.calls import Ask, Do, GotGroup, PutDone, PutGroup
-from ..core.ids import GroupId, Key
+from ..core.ids import GroupId, Key, NodeName
 from . import calls
 from .calls import Group, Request
 from .loop import CallFailed
@@ -33,6 +33,13 @@ def _lookup(ids: tuple[GroupId, ...], request: str, new_request: bool) -> Reques
     if request:
         return Request(Do(c.PinPrefix(ids, request, prefix=False, chain=new_request)), finish)
     return Request(Ask(c.Locate(calls.NOBODY, "", ids, prefix=False, chain=new_request)), finish)
+
+
+def prefetches(groups: Sequence[Group], near: str) -> list[Request[int]]:
+    ids = tuple(map(calls.id_of, groups))
+    parts = [ids[first : first + LOOKUP_MAX] for first in range(0, len(ids), LOOKUP_MAX)]
+    queries = [c.Locate(calls.NOBODY, "", part, prefix=False, near=NodeName(near), prefetch=True) for part in parts]
+    return [Request(Ask(query), lambda answer: len(answer.routes)) for query in queries]
 
 
 def prefix_length(routes: Routes) -> int:

@@ -311,8 +311,8 @@ class LocalCluster:
         """What all members and their clients share. Written whole, so that nobody reads half of it."""
         given = self.config.given | load(self.options.values).given
         given |= {path: value for path, value in self.config.values.items() if path.startswith("stores.")}
-        given.setdefault("directory.spill", any(path.startswith("stores.") for path in given))  # not for implicit stores
         for name in self.options.stores:
+            given.setdefault(f"stores.{name}.overflow", given.get("directory.spill", False))
             given.setdefault(f"stores.{name}.path", self.data / "stores" / name)
             given.setdefault(f"stores.{name}.capacity", parse_size_bytes(self.options.store_capacity))
         given |= {"directory.data": self.store_folder, "directory.metrics": "", "node.metrics": ""}  # one page is for all

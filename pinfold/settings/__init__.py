@@ -188,6 +188,7 @@ class StoreSettings:
 
     path: Path = _key(Kind.PATH, Path(), "folder that all nodes share")
     capacity_bytes: int = _key(Kind.SIZE, 2**30, "capacity of the shared store", low=1)
+    overflow: bool = _key(Kind.FLAG, True, "full nodes spill to this store, unless directory.spill is false")
 
 
 @define(frozen=True)
@@ -208,7 +209,7 @@ class Settings:
     def directory_config(self) -> DirectoryConfig:
         """The directory machine's configuration; store capacities in slots."""
         stores = tuple(
-            StoreSpec(NodeName(name), store.capacity_bytes // SLOT_BYTES) for name, store in self.stores.items()
+            StoreSpec(NodeName(name), store.capacity_bytes // SLOT_BYTES, store.overflow) for name, store in self.stores.items()
         )
         quotas = quotas_of(self.directory.quotas, self.directory.shards)
         return DirectoryConfig(stores=stores, quotas=quotas, **self.directory_limits)
@@ -347,3 +348,15 @@ KEYS: Final[dict[str, dict[str, Key]]] = {section: keys_of(section) for section 
 STORE_KEYS: Final[dict[str, Key]] = {
     plain_name(attribute.name): _declared("stores", attribute) for attribute in attrs.fields(StoreSettings)
 }
+
+WATERMARKS: Final = (("directory.low", "directory.high"), ("node.low_percent", "node.high_percent"))
+
+
+def derive_defaults(values: dict[str, Any], given: Collection[str]) -> None:
+    """Adjust the defaults that depend on other settings."""
+    if "directory.spill" not in given:
+        values["directory.spill"] = any(value for path, value in values.items() if path.endswith(".overflow"))
+    defaults = {key.path: key.default for keys in KEYS.values() for key in keys.values()}
+    for low, high in WATERMARKS:
+        if low not in given and values[low] >= values[high]:
+            values[low] = max(0, values[high] - (defaults[high] - defaults[low]))

@@ -30,7 +30,7 @@ from attrs import define
 from ..core.client.state import Degradation
 from ..core.errors import PinfoldError
 from ..core.ids import SLOT_BYTES
-from . import KEYS, LIMITS, SECTIONS, STORE_KEYS, Key, Kind, Settings, StoreSettings, quotas_of
+from . import KEYS, LIMITS, SECTIONS, STORE_KEYS, WATERMARKS, Key, Kind, Settings, StoreSettings, derive_defaults, quotas_of
 from .units import DURATION_HINT, SIZE_HINT, parse_duration_ms, parse_size_bytes, show_duration, show_size
 
 CONFIG_NAME: Final = "pinfold.toml"
@@ -297,21 +297,15 @@ def load(
                 raise ConfigError(f"store {name!r} needs a path: set stores.{name}.path")
             values[path] = gathered.values.get(path, key.default)
             origins[path] = gathered.origins.get(path, "default")
-    if gathered.stores and origins["directory.spill"] == "default":
-        values["directory.spill"] = True
-    for low, high in _WATERMARKS:
-        if origins[low] == "default" and values[low] >= values[high]:  # keep the default distance below a lowered high watermark
-            values[low] = max(0, values[high] - (key_at(high).default - key_at(low).default))
+    derive_defaults(values, given=gathered.values)
     _check(values, origins)
     return Config(_build(values, list(gathered.stores)), values, origins)
 
 
 # ---- what must fit together ----------------------------------------------------------------------------------
 
-_WATERMARKS: Final = (("directory.low", "directory.high"), ("node.low_percent", "node.high_percent"))
-
 _RISING: Final = (
-    *_WATERMARKS,
+    *WATERMARKS,
     ("directory.session_lease_min", "directory.session_lease_max"),
     ("directory.shard", "directory.shards"),
     ("node.heartbeat", "directory.node_lease"),

@@ -156,6 +156,14 @@ def test_reads_move_their_numbers(cluster: LocalCluster, cache: Connection) -> N
     moves(cluster, lambda: None, "renewal_seconds", "heartbeat_seconds")
 
 
+@pytest.mark.processes
+def test_status_reports_the_usable_prefix(cluster, cache, capfd):
+    chain = [put(cache, "head"), key("gap"), put(cache, "third"), put(cache, "tail")]
+    moves(cluster, lambda: cache.find_prefix(chain), "prefix_chunks_total", "prefix_hits_total")
+    cli = in_process(capfd, ("--config", str(cluster.config_file)))
+    assert cli("status", "--json").data["prefix_hit_rate"] == 0.25
+
+
 def test_the_prefix_hit_rate_is_the_ratio_of_its_metrics():
     source = {metric.name: metric.source for metric in METRICS}
     counters = {source["pinfold_prefix_hits_total"]: 1, source["pinfold_prefix_chunks_total"]: 4}

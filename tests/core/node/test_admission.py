@@ -71,6 +71,7 @@ def test_failed_demotions_end_the_wait():
         world.fail(clone)
     world.complete_all()
     assert world.read(NEW).tier is Tier.SSD
+    assert reports.TierChanged(NEW, Tier.SSD) in world.facts()
 
 
 def test_a_fetch_starts_when_it_has_space():

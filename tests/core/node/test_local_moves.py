@@ -397,3 +397,12 @@ def test_a_tier_that_is_wished_for_in_vain_makes_room() -> None:
     world.reserve(C3, "3", 3)
     world.complete_all()
     assert tiers(world, C3) == [Tier.DRAM]
+
+
+def test_a_prefetch_takes_at_most_half_of_the_memory():
+    world = NodeWorld()
+    world.register()
+    for copy in (C1, C2, C3, C4):
+        world.put(copy, "g", tier=Tier.SSD)
+    world.step(orders.Prefetch(0, (copy_id(9), C1, C2, C3, C4)))
+    assert [work.source.copy for work in world.running(CloneInstance)] == [C1, C2]

@@ -93,6 +93,7 @@ def test_a_group_goes_whole_into_the_wished_tier_or_into_another(world: NodeWorl
 def test_no_room_is_told_and_the_id_is_never_tried_again(world: NodeWorld) -> None:
     for number in range(1, 5):
         world.reserve(copy_id(number), str(number), 4)
+    world.sent.clear()
     world.reserve(C9, "late", 4)
     assert world.facts() == [CopyFailed(C9, Reason.NO_SPACE)]
     world.order(orders.Free(C1))
