@@ -248,13 +248,14 @@ def _enter(turn: Turn, g: Group, copy: Copy) -> None:
 def _changed(turn: Turn, was: Copy, copy: Copy) -> None:
     """A copy in another role: FREEING ends its holds and orders it to go."""
     state = turn.state
+    if (copy.role is FREEING) is not (was.role is FREEING):
+        add(state.freeing, copy.node, copy.slots if copy.role is FREEING else -copy.slots)
     if copy.role is FREEING and was.role is not FREEING:
         if was.role is not INCOMING and copy.id in state.pinned:
             # Pair assertion to the check `no_pins_on_it`: only a writer's own pin may end by the end of its write.
             raise InvariantViolation("USE-1", f"{copy.id} would be freed under {', '.join(map(str, turn.holds_on(copy.id)))}")
         for hold in turn.holds_on(copy.id):
             lose(turn, hold)
-        add(state.freeing, copy.node, copy.slots)
         order_freeing(turn, copy)
 
 

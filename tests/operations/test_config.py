@@ -146,7 +146,7 @@ def test_a_value_that_can_not_be_meant_is_refused_with_what_was_expected(file: P
 @pytest.mark.parametrize(
     ("flags", "expected"),
     [
-        ({"directory.low": "960"}, "directory.low (960) must be less than directory.high (950)"),
+        ({"directory.low": "995"}, "directory.low (995) must be less than directory.high (990)"),
         ({"node.heartbeat": "3s"}, "node.heartbeat (3s) must be less than directory.node_lease (3s)"),
         ({"directory.shard": "2", "directory.shards": "2"}, "directory.shard (2) must be less than directory.shards (2)"),
         ({"node.name": "a/b"}, "node.name must be letters"),
@@ -163,7 +163,7 @@ def test_settings_that_contradict_each_other_are_refused(flags: dict[str, str | 
 
 def test_a_policy_of_ones_own_is_chosen_by_its_name(monkeypatch: pytest.MonkeyPatch) -> None:
     flags = {"directory.eviction": "mine", "directory.placement": "my_own"}
-    assert "must be one of lru, lfu," in sentence(flags)
+    assert "must be one of adaptive, lru, lfu," in sentence(flags)
     monkeypatch.setitem(POLICIES, "mine", lru)
     monkeypatch.setitem(PLACEMENTS, "my_own", round_robin)
     config = load(flags).settings.directory_config()
@@ -173,9 +173,9 @@ def test_a_policy_of_ones_own_is_chosen_by_its_name(monkeypatch: pytest.MonkeyPa
 @pytest.mark.parametrize(
     ("wrong", "said"),
     [
-        ({"eviction": "lruu"}, "unknown policy 'lruu': choose one of lru, lfu"),
-        ({"placement": "lru"}, "unknown policy 'lru': choose one of round_robin"),
-        ({"high": 500}, "0 <= low <= high"),
+        ({"eviction": "lruu"}, "unknown policy 'lruu': choose one of adaptive, lru, lfu"),
+        ({"placement": "lru"}, "unknown policy 'lru': choose one of affinity, round_robin"),
+        ({"high": 500, "low": 850}, "0 <= low <= high"),
     ],
 )
 def test_an_embedded_directory_hears_at_once_what_it_could_not_follow(wrong: dict[str, Any], said: str) -> None:
