@@ -16,7 +16,7 @@ import shutil
 import tempfile
 import weakref
 from collections.abc import Iterator, Mapping, Sequence
-from itertools import chain, dropwhile
+from itertools import chain
 from pathlib import Path
 from typing import Any, Final
 
@@ -34,6 +34,7 @@ from .base import (
     StoreIdentity,
 )
 from .lmdb_database import Batch, Database, Overtaken, inspect, peek
+from .lmdb_journal import Journal, records
 from .lmdb_pages import LMDB_FORMAT
 from .lmdb_place import DATA_NAME, expect, from_os_error, identity_bytes, is_locked, lock, prepare, read_identity, sync_folder
 from .locks import WriterLock
@@ -61,6 +62,7 @@ class LmdbStore(MetadataStore):
     `map_bytes_max`: see the constants. `check`: as for `Shapes`. `verify`: walk through the whole file first (about 2 us a
     record); without it a damaged file may end the process. `versions`, `migrations`: as for `RecordCodec`. `copied`: go on
     from a copy of a store; the caller sees to it that nobody has gone on from the same state (`Directory.restore`).
+    `journal`: append large commits to a journal (`lmdb_journal.py`), which writes far fewer pages.
 
     Raises StoreMissing, StoreForeign, StoreCopied, StoreVersion, StoreDenied, StoreBusy, StoreFull, StoreDamaged. None of them
     has changed what was there, and none waits for longer than LOCK_TRIES pauses.
@@ -83,7 +85,9 @@ class LmdbStore(MetadataStore):
         copied: bool = False,
         versions: int | Mapping[str, int] = 1,
         migrations: Mapping[tuple[str, int], Migration] | None = None,
+        journal: bool = False,
     ) -> None:
+        self._journals = journal
         self._codec = RecordCodec(schema, check=check, versions=versions, migrations=migrations)
         self._path = Path(os.path.realpath(path))
         self._term = 0
@@ -143,10 +147,12 @@ class LmdbStore(MetadataStore):
         stamp = seal(VERSIONS_KEY, self._codec.stamp)
         if self._database.get(VERSIONS_KEY) != stamp:  # one transaction: a crash leaves every record old or every record new
             batch[VERSIONS_KEY] = stamp
+            batch = dict(Journal(self._database).folding(batch))
             batch.update(self._codec.migrated(self._rows()))
         outcome, failure = self._database.write(batch)
         if outcome is not Outcome.DONE:
             raise failure or StoreError(f"cannot write to the store in {self._path}")
+        self._journal = Journal(self._database)
         if new:
             sync_folder(self._path)
 
@@ -175,11 +181,17 @@ class LmdbStore(MetadataStore):
         batch = self._encode(writes)
         if not batch:
             return Outcome.DONE
-        try:
-            outcome, self.failure = self._database.write(batch, (TERM_KEY, _sealed_term(self._term)))
-        except Overtaken:
-            theirs = f"term {self.term} has claimed the store in {self._path}"
-            raise StoreFenced(f"{theirs}; this handle has term {self._term}") from None
+        outcome = Outcome.NOT_DONE
+        for transaction in self._journal.transactions(batch) if self._journals else [self._journal.folding(batch)]:
+            try:
+                outcome, self.failure = self._database.write(transaction, (TERM_KEY, _sealed_term(self._term)))
+            except Overtaken:
+                theirs = f"term {self.term} has claimed the store in {self._path}"
+                raise StoreFenced(f"{theirs}; this handle has term {self._term}") from None
+            if outcome is Outcome.DONE:
+                self._journal.committed(batch, transaction)
+            if outcome is not Outcome.NOT_DONE:
+                break
         return outcome
 
     def scan(self) -> Iterator[tuple[str, Any, Any]]:
@@ -201,6 +213,7 @@ class LmdbStore(MetadataStore):
         if outcome is not Outcome.DONE:
             raise self.failure or StoreError(f"cannot claim the store in {self._path}")
         self._term = term
+        self._journal = Journal(self._database)  # the previous term could commit until now
 
     def close(self) -> None:
         self._database.close()
@@ -247,7 +260,7 @@ class LmdbStore(MetadataStore):
     # ---- inside ----------------------------------------------------------------------------------------------
 
     def _rows(self) -> Iterator[tuple[bytes, bytes]]:
-        return dropwhile(lambda row: row[0][:1] == b"\0", chain.from_iterable(self._database.batches()))
+        return records(chain.from_iterable(self._database.batches()))
 
     def _encode(self, writes: Sequence[Write]) -> Batch:
         """The last write of each key."""

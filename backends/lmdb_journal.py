@@ -1,0 +1,94 @@
+"""A journal inside the LMDB file, which turns scattered writes into appends.
+
+LMDB rewrites a page for every changed record, and group IDs are hashes. So a large commit is stored as one journal entry instead,
+in an ordinary synced transaction. A later transaction folds all entries into their tables, by which time most records have been
+overwritten several times. Readers overlay the journal of their snapshot on its tables.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from heapq import merge
+from itertools import chain
+from typing import Final
+
+from ..packing import Packer
+from .base import StoreDamaged
+from .lmdb_database import Batch, Database
+from .records import seal, unseal
+
+PREFIX: Final = b"\0journal"
+WRITES_MIN: Final = 8
+"""A smaller commit goes straight to the tables if the journal is empty."""
+WRITES_MAX: Final = 4_096
+BYTES_MAX: Final = 1 << 20
+"""Limits of the journal, and so of the pause that folding it causes."""
+
+Row = tuple[bytes, bytes]
+_entries: Final = Packer(tuple[tuple[bytes, bytes | None], ...])
+
+
+def _key(number: int) -> bytes:
+    return PREFIX + number.to_bytes(4, "big")
+
+
+def _read(number: int, value: bytes) -> Batch:
+    body = unseal(_key(number), value)
+    if body is None:
+        raise StoreDamaged(f"entry {number} of the metadata journal is damaged or missing: checksum mismatch")
+    return dict(_entries.decode(body))
+
+
+class Journal:
+    """The writer's view of the journal."""
+
+    def __init__(self, database: Database) -> None:
+        self._reset()
+        while (value := database.get(_key(self._count))) is not None:
+            self._add(_read(self._count, value), value)
+
+    def transactions(self, batch: Batch) -> Iterator[Batch]:
+        """Ways to commit `batch`, the cheapest first. On a full disk the second may fit where the first does not."""
+        size = sum([len(key) + len(value or b"") for key, value in batch.items()])
+        is_full = self._writes + len(batch) > WRITES_MAX or self._bytes + size > BYTES_MAX
+        if not self._count and (is_full or len(batch) < WRITES_MIN):
+            yield batch
+            return
+        if is_full:
+            yield self.folding(batch)
+        yield {_key(self._count): seal(_key(self._count), _entries.encode(tuple(batch.items())))}
+        if not is_full:
+            yield self.folding(batch)
+
+    def folding(self, batch: Batch) -> Batch:
+        """The transaction that writes the journal and then `batch` to the tables."""
+        return {**self._changes, **batch} if self._count else batch
+
+    def committed(self, batch: Batch, transaction: Batch) -> None:
+        if (entry := transaction.get(_key(self._count))) is not None:
+            self._add(batch, entry)
+        elif self._count:
+            self._reset()
+
+    def _add(self, batch: Batch, entry: bytes) -> None:
+        self._changes.update(batch)
+        self._changes[_key(self._count)] = None
+        self._count, self._writes, self._bytes = self._count + 1, self._writes + len(batch), self._bytes + len(entry)
+
+    def _reset(self) -> None:
+        self._changes: dict[bytes, bytes | None] = {}
+        self._count = self._writes = self._bytes = 0
+
+
+def records(snapshot: Iterable[Row]) -> Iterator[Row]:
+    """The rows of all tables in key order. The store's own keys, the journal among them, sort first in `snapshot`."""
+    rows, changes, count = iter(snapshot), dict[bytes, bytes | None](), 0
+    for key, value in rows:
+        if key[0]:
+            rows = chain([(key, value)], rows)
+            break
+        if key.startswith(PREFIX):
+            changes.update(_read(count, value))
+            count += 1
+    newer = sorted([(key, value) for key, value in changes.items() if value is not None])
+    yield from merge((row for row in rows if row[0] not in changes), newer) if changes else rows

@@ -1,0 +1,50 @@
+"""Large commits go through a journal inside the LMDB file, invisibly to readers, backups and recovery."""
+
+import random
+import shutil
+
+import pytest
+
+from pinfold.backends import lmdb_journal
+from pinfold.backends.base import StoreDamaged
+from pinfold.backends.lmdb import LmdbStore
+from pinfold.core.driver import Outcome
+
+SCHEMA = {"rows": tuple}
+
+
+def test_scans_backups_and_crash_images_have_every_commit(tmp_path, monkeypatch):
+    monkeypatch.setattr(lmdb_journal, "WRITES_MAX", 60)
+    chance, expected, journaled = random.Random(1), {}, set()
+    with LmdbStore(tmp_path / "store", SCHEMA, journal=True) as store:
+        for step in range(30):
+            changes = {chance.randrange(50): chance.choice([None, (step,)]) for _ in range(chance.choice([1, 3, 20]))}
+            assert store.commit([("rows", key, row) for key, row in changes.items()]) is Outcome.DONE
+            expected = {key: row for key, row in (expected | changes).items() if row}
+            journaled.add(store._database.get(lmdb_journal._key(0)) is not None)
+            assert [row[1:] for row in store.scan()] == sorted(expected.items())
+            image = tmp_path / str(step)
+            store.backup(image) if step % 2 else shutil.copytree(tmp_path / "store", image)
+            with LmdbStore(image, SCHEMA, copied=True, journal=step % 3 == 0) as recovered:
+                recovered.commit([("rows", 0, ("later",))])
+                assert recovered.load()["rows"] == expected | {0: ("later",)}
+    assert journaled == {False, True}
+
+
+def test_a_full_store_keeps_what_it_has_confirmed_and_opens_again(tmp_path):
+    limits, confirmed = {"map_bytes": 3 << 19, "map_bytes_max": 3 << 19, "journal": True}, 0
+    with LmdbStore(tmp_path, SCHEMA, **limits) as store:
+        while store.commit([("rows", confirmed + at, (bytes(1_000),)) for at in range(100)]) is Outcome.DONE:
+            confirmed += 100
+    assert confirmed > 1_000  # past a fold that did not fit
+    with LmdbStore(tmp_path, SCHEMA, **limits) as store:
+        assert len(store.load()["rows"]) == confirmed
+
+
+def test_a_damaged_journal_entry_is_named(tmp_path):
+    with LmdbStore(tmp_path, SCHEMA, journal=True) as store:
+        store.commit([("rows", key, (key,)) for key in range(20)])
+        key = lmdb_journal._key(0)
+        store._database.write({key: store._database.get(key)[:-1]})
+        with pytest.raises(StoreDamaged, match="journal"):
+            store.load()
