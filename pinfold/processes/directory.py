@@ -84,7 +84,7 @@ class DirectoryProcess:
         own = self.settings.directory
         store = LmdbStore(
             own.data, RECORD_TYPES, owner=f"directory/{own.shard}", shard=own.shard, map_bytes_max=own.store_max_bytes,
-            store_id=own.cluster, check=self.settings.directory_config().checks, versions=FORMAT,
+            store_id=own.cluster, check=self.settings.directory_config().checks, versions=FORMAT, journal=True,
         )  # fmt: skip
         return store if own.store == "lmdb" else CeilingStore(store, tell=self._tell)
 
