@@ -75,11 +75,11 @@ def too_large(turn: Turn, slots: int, place: NodeName) -> Refusal | None:
     nodes = [node for node in turn.state.nodes.values() if place in ("", node.name)]
     if not nodes or any(takes(node, slots) for node in nodes):
         return None
-    who = f"{place} takes" if place else "all nodes take"
+    who = f"{place} accepts" if place else "all nodes accept"
     most = max([min(node.capacity, node.group_slots or node.capacity) for node in nodes]) * SLOT_BYTES
     what = (
-        f"{who} groups of at most {most} bytes, and this one has {slots * SLOT_BYTES}: "
-        "put smaller groups, or raise node.group and the room of a node"
+        f"{who} groups of at most {most} bytes, and this one has {slots * SLOT_BYTES}: put smaller groups, or raise node.group "
+        "and the node's capacity"
     )
     return Refusal("TooLarge", what, check="group_slots")
 
@@ -150,7 +150,7 @@ def wanted(turn: Turn, refusal: Refusal, slots: int, where: tuple[NodeName, ...]
     """Returns `refusal`. After a `NoSpace` the next Tick makes room at the first of `where` that has enough to give."""
     if refusal.reason == "NoSpace" and not where:
         turn.count(IN_VAIN)
-        return evolve(refusal, detail="no node takes new groups now: `pinfold status` has them")
+        return evolve(refusal, detail="no node is accepting new groups: see `pinfold status`")
     if refusal.reason == "NoSpace":
         pressure = turn.state.pressure
         pressure[where] = max(pressure.get(where, 0), slots)
@@ -181,7 +181,9 @@ def over_quota(turn: Turn, spec: Spec) -> Refusal | None:
         return None
     state.crowding[tenant] = max(state.crowding.get(tenant, 0), spec.slots)
     turn.wake(turn.now)
-    return Refusal("NoSpace", f"{most}, and what is held stays", check="quota", retry_after_ms=turn.config.retry_after_ms)
+    return Refusal(
+        "NoSpace", f"{most}, and held groups cannot be evicted", check="quota", retry_after_ms=turn.config.retry_after_ms
+    )
 
 
 REMOTE_TIERS = Tier.REMOTE_DRAM

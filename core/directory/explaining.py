@@ -52,7 +52,7 @@ class _Trial(Turn):
 def explain(turn: Turn, event: Explain, apply: Apply) -> QueryAnswer:
     """The refusal that the command would get, and each check of its row with what it says now."""
     if turn.tenant and event.session and speaks(turn, event.client, event.session) is None:
-        return Refused(Refusal("Forbidden", "that session is somebody else's", check="own_session"), turn.revision)
+        return Refused(Refusal("Forbidden", "that session belongs to another client", check="own_session"), turn.revision)
     state = evolve(turn.state, pressure={}, crowding={}, sought={}, counters={})  # a refusal may leave notes in them
     trial = _Trial(state, turn.config, turn.now, revision=turn.revision, tenant=turn.tenant)
     applied, _ = state.progress.get(event.session, (0, 1))

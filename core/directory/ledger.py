@@ -114,7 +114,7 @@ def _refusal(turn: Turn, g: Group, reason: str, row: str, check: str) -> Refusal
     if reason == "Unreadable":
         detail = why_unreadable(g.state, g.reason)
     elif reason == "NoSpace":
-        detail = f"no room now for {g.spec.slots} slots of 4 KiB: what is held is not evicted"
+        detail = f"no capacity for {g.spec.slots} slots of 4 KiB: held groups cannot be evicted"
     return Refusal(reason, detail, row, check, _holder(turn, g, reason), _retry_after(turn, g, reason))
 
 

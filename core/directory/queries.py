@@ -85,7 +85,7 @@ def list_groups(turn: Turn, event: ListGroups) -> QueryAnswer:
     """A page in id order. A page looks at a bounded number of groups: with filters it may be short though there is more."""
     state, config = turn.state, turn.config
     if not 1 <= event.limit <= config.list_max:
-        return Refused(Refusal("BadRequest", f"a page has 1 to {config.list_max} groups", check="list_max"), turn.revision)
+        return Refused(Refusal("BadRequest", f"the page limit must be 1 to {config.list_max}", check="list_max"), turn.revision)
     found: list[GroupLine] = []
     last, more = event.after, False
     for looked, group_id in enumerate(_candidates(turn, event)):
@@ -183,7 +183,9 @@ def await_(turn: Turn, event: Await) -> None:
     elif event.want == "purged" and event.node not in state.purges:
         refusal = Refusal("BadRequest", "no such purge: if the directory was restored since, purge again", check="known_purge")
     elif len(state.waiters) >= config.waiters_max:
-        refusal = Refusal("Overloaded", f"{config.waiters_max} wait", check="waiters_max", retry_after_ms=config.retry_after_ms)
+        refusal = Refusal(
+            "Overloaded", f"{config.waiters_max} waiters", check="waiters_max", retry_after_ms=config.retry_after_ms
+        )
     if refusal is not None:
         told(turn, event.client, event.token, Refused(refusal, turn.revision))
         return

@@ -146,7 +146,7 @@ def _lines(report: Report) -> list[str]:
     }
     lines = [f"{name:16} {text}" for name, text in rows.items()]
     lines += [f"{count:<16} {what}" for what, count in report.losses.items()]
-    lines += [f"{name:16} {one.told}" for name, one in report.growth.items()]
+    lines += [f"{name:16} {one.told}" for name, one in report.growth.items() if report.job == "soak"]
     return [*lines, *_problems(report), "passed" if report.ok else "FAILED"]
 
 

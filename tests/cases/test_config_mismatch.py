@@ -96,7 +96,7 @@ def test_c100_mismatch_every_field_of_a_layout_is_part_of_what_a_group_is() -> N
     head = encode(requests.NodeStat(requests.Peer("client/a"), "t"), "client/a")[0]
     assert decode([head])[1].token == "t"
     renamed = bytes(head).replace(b"NodeStat", b"NodeStaz")
-    for odd, why in ((bytes(head) + b"\xc0", "a parcel that was cut off"), (renamed, "no message of version")):
+    for odd, why in ((bytes(head) + b"\xc0", "truncated message batch"), (renamed, "unknown message type")):
         with pytest.raises(PeerError, match=why):
             decode([odd])
 

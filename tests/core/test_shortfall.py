@@ -157,7 +157,7 @@ def test_status_and_doctor_say_whose_disk_is_short(monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(probe, "why_unreached", lambda _: "")
     settings = load({}).settings
     found = {finding.what: (finding.verdict, finding.sentence) for finding in _cluster(settings, {}, 1_000)[0]}
-    assert found["groups"] == ("fail", "no new ones are taken: the disk is full")
+    assert found["groups"] == ("fail", "new groups are refused: the disk is full")
     assert found["node"][0] == "warn"
 
 

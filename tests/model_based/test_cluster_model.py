@@ -123,10 +123,10 @@ def test_a_failing_model_prints_its_scenario() -> None:
 @pytest.mark.parametrize(
     ("line", "why"),
     [
-        ("fly node=1", "knows no 'fly'"),
+        ("fly node=1", "unknown simulator action 'fly'"),
         ("wait", "wait takes pause=N, not"),
-        ("wait pause=7", "wait: pause is 100 to 2499, not 7"),
-        ("wait pause=x", "pause is 100 to 2499"),
+        ("wait pause=7", "wait: pause must be 100 to 2499, not 7"),
+        ("wait pause=x", "pause must be 100 to 2499"),
         ("wait 300", "wait takes pause=N"),
     ],
 )
@@ -135,7 +135,7 @@ def test_a_line_that_is_no_action_is_refused_in_a_sentence(line: str, why: str) 
     story.do(["simulate", "0", "calm"])
     with pytest.raises(BadLine, match=why):
         story.do(line.split())
-    with pytest.raises(BadLine, match="there is no profile 'windy'"):
+    with pytest.raises(BadLine, match="unknown profile 'windy'"):
         Story().do(["simulate", "0", "windy"])
 
 

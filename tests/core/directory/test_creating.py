@@ -321,7 +321,7 @@ def test_where_there_is_no_other_node_the_one_to_be_avoided_is_taken() -> None:
 def test_without_a_node_a_create_does_not_speak_of_room() -> None:
     world = World(N1)
     world.do(c.Drain(N1))
-    assert "no node takes new groups" in world.refused(c.Create(spec_of("A", 1)), "NoSpace").detail
+    assert "no node is accepting new groups" in world.refused(c.Create(spec_of("A", 1)), "NoSpace").detail
 
 
 def test_without_room_a_create_is_refused_and_eviction_begins() -> None:

@@ -20,8 +20,8 @@ def test_who_is_refused_for_size_is_told_the_limit_and_its_setting() -> None:
         world.register(name, "b2", group_slots=2)
     said = world.refused(c.Create(spec_of("A", 3)), "TooLarge").detail
     assert said == (
-        "all nodes take groups of at most 8192 bytes, and this one has 12288: "
-        "put smaller groups, or raise node.group and the room of a node"
+        "all nodes accept groups of at most 8192 bytes, and this one has 12288: "
+        "put smaller groups, or raise node.group and the node's capacity"
     )
 
 
