@@ -24,6 +24,7 @@ nav:
       - docs/embedding.md
       - docs/backends.md
       - docs/workloads.md
+      - docs/chaos.md
       - docs/performance.md
       - docs/verification.md
   - Engines:

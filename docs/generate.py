@@ -156,6 +156,7 @@ def testing() -> Blocks:
     yield "The interfaces and conformance test suites for [custom backends](../backends.md)."
     yield from rendered("backends.base.MetadataStore", "backends.tier.ByteTier", "backends.tier.FolderTier")
     yield from ("::: pinfold.testing.stores.StoreKit", "::: pinfold.testing")
+    yield from (f"::: pinfold.testing.chaos.cluster.{name}" for name in ("ChaosCluster", "InjectedFault"))
 
 
 def core() -> Blocks:

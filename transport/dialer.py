@@ -22,12 +22,13 @@ from .base import (
 )
 from .codec import encode
 from .envelope import CONTROLS, VERSION, Envelope, Reject, Welcome
-from .keys import KeyPair, key_of
+from .keys import KeyPair, key_of, without_key
 from .links import Link, LinkState
 from .near import Pipe, connect, connect_plain
 from .polled import monotonic_ms
 from .queues import Outbox, Shot, Total
 from .reactor import Connection, Reactor
+from .resolver import Lookup, Resolver
 from .sockets import Dealer
 
 
@@ -107,8 +108,17 @@ class Dialer(Reactor):
                 link.near.over = True
                 self._read_near(link, dealer, link.near)
             self._greet(link, dealer, now_ms)
+            if link.lookup is not None and link.state is not LinkState.UP:
+                link.lookup.refresh(now_ms)
+                if link.lookup.address != dealer.address:
+                    dealer.connect_to(link.lookup.address)
             if now_ms - link.used_ms >= self.limits.link_idle_ms and not link.outbox.messages:
                 self._drop_link(link)
+
+    def _resolved(self) -> None:
+        """Called in a lookup's thread: run the timers now."""
+        self._chore_ms = 0
+        self.wake()
 
     def _waiting(self) -> bool:
         """Whether anything is queued that could still leave."""
@@ -153,13 +163,17 @@ class Dialer(Reactor):
         if why_not:
             self._note(endpoint, UnknownKey.__name__, why_not)
             return None, None
+        resolve = Resolver.current.lookup_for(without_key(endpoint))
         try:
-            dealer = Dealer(endpoint, self._route_to(endpoint), self.limits, self._key)
+            dealer = Dealer(endpoint, self._route_to(endpoint), self.limits, self._key, later=resolve is not None)
         except CannotConnect as error:
             self._note(endpoint, "CannotConnect", str(error))
             return None, None
         link = Link(endpoint, self.limits, self._total, monotonic_ms())
         self._links[endpoint] = link, dealer
+        if resolve is not None:
+            link.lookup = Lookup(resolve, self._resolved)
+            link.lookup.refresh(link.used_ms)
         dealer.used = self._selector.used
         self._selector.listen(dealer.socket, lambda: self._read_link(link, dealer))
         self._selector.listen(dealer.monitor, lambda: self._read_monitor(link, dealer))
@@ -207,6 +221,7 @@ class Dialer(Reactor):
     def _go_near(self, link: Link, dealer: Dealer, name: str) -> None:
         """Take the short way, if there is one. Nothing but greetings has gone the other way yet, so all stays in order."""
         name, _, port = name.partition(" ")
+        name, port = Resolver.current.direct_sockets(without_key(link.endpoint), name, port)
         route, most = self._route_to(link.endpoint), self.limits.frame_bytes_max
         pipe = connect(name, route, most) if name else None
         if pipe is None and port and not link.plain_fails:

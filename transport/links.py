@@ -18,6 +18,7 @@ from .base import IdentityTaken, Limits
 from .envelope import Hello, Reject
 from .near import Pipe
 from .queues import Outbox, Total
+from .resolver import Lookup
 
 
 class LinkState(IntEnum):
@@ -42,6 +43,7 @@ class Link:
         self.state = LinkState.CONNECTING
         self.outbox = Outbox(limits, total)
         self.used_ms = now_ms
+        self.lookup: Lookup | None = None
         self.near: Pipe | None = None
         """The short way; then nothing but greetings goes over ZeroMQ's connection."""
         self.near_ms = 0

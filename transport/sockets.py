@@ -241,9 +241,10 @@ class Dealer(_Ends):
         zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL: "handshake failed: not a pinfold server, or #KEY is missing or wrong",
     }
 
-    def __init__(self, endpoint: str, route: bytes, limits: Limits, key: KeyPair | None = None) -> None:
-        """`key`: ours. Then the endpoint has the server's, and else it has none."""
+    def __init__(self, endpoint: str, route: bytes, limits: Limits, key: KeyPair | None = None, *, later: bool = False) -> None:
+        """`key`: ours. Then the endpoint has the server's, and else it has none. `later`: wait for `connect_to`."""
         super().__init__(zmq.DEALER, limits, CannotConnect)
+        self.address = "" if later else without_key(endpoint)
         self.host = ""
         """Where the server is, as soon as it has said something."""
         self.refused = ""
@@ -261,17 +262,23 @@ class Dealer(_Ends):
         self.socket.setsockopt(zmq.ROUTING_ID, route)
         try:
             self.monitor = self.socket.get_monitor_socket(self._EVENTS)
-            self.socket.connect(without_key(endpoint))
+            if self.address:
+                self.socket.connect(self.address)
         except zmq.ZMQError as error:
             self.close()
             raise CannotConnect(f"can't connect to {endpoint}: {error}") from error
 
     def connect_anew(self) -> None:
         """After a cut, TCP waits as long again as it took until it tries an old connection. A new one is tried each second."""
-        endpoint = self.socket.getsockopt_string(zmq.LAST_ENDPOINT)
+        if self.address:
+            self.connect_to(self.address)
+
+    def connect_to(self, address: str) -> None:
+        before, self.address = self.address, address
         with suppress(zmq.ZMQError):  # the server has refused us, and there is nothing to give up
-            self.socket.disconnect(endpoint)
-            self.socket.connect(endpoint)
+            if before:
+                self.socket.disconnect(before)
+            self.socket.connect(address)
 
     def send(self, shot: Shot) -> bool:
         return self._send(shot)

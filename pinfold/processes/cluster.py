@@ -169,6 +169,13 @@ class LocalCluster:
         """The directory's metadata store."""
         return self.data / DIRECTORY
 
+    def member(self, name: str) -> Member:
+        return self._members[name]
+
+    def environment(self, name: str) -> dict[str, str]:
+        """The environment variables of the process called `name`."""
+        return _environment()
+
     def ended(self) -> list[Member]:
         """Members that do not run although nobody has killed or stopped them."""
         return [member for member in self._members.values() if member.process is not None and not member.alive]
@@ -250,7 +257,7 @@ class LocalCluster:
 
     def restart(self, name: str) -> Member:
         """A new process with the same data at the same endpoint; one that still runs is ended first. Waits until it serves."""
-        member = self._members[name]
+        member = self.member(name)
         if member.alive:
             self.terminate(name)
         self._spawn(member)
@@ -259,7 +266,7 @@ class LocalCluster:
 
     def start_again(self, name: str) -> None:
         """A new process for a member that has ended, with the same data at the same endpoint. Does not wait until it serves."""
-        self._spawn(self._members[name])
+        self._spawn(self.member(name))
 
     def wait_ready(self, names: Iterable[str] = (), timeout_ms: int = 0) -> None:
         """Wait until these nodes (by default all that run) are alive and ready for use, as the directory says of their present
@@ -354,7 +361,7 @@ class LocalCluster:
             # Its own process group: Ctrl-C is for the process at the terminal, which then ends its children in order.
             member.process = subprocess.Popen(
                 command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=log, pass_fds=(reader,),
-                env=_environment(), process_group=0,
+                env=self.environment(member.name), process_group=0,
             )  # fmt: skip
         except OSError as error:
             raise ClusterError(f"cannot start {member.name}: {error.strerror}") from None
@@ -378,12 +385,12 @@ class LocalCluster:
 
     def _raise_for_ended(self, names: Iterable[str]) -> None:
         for name in names:
-            member = self._members[name]
+            member = self.member(name)
             if not member.alive:
                 raise ClusterError(f"{name} exited with code {member.exit_code}: {member.last_words()}")
 
     def _running(self, name: str) -> Member:
-        member = self._members[name]
+        member = self.member(name)
         if not member.alive:
             raise ClusterError(f"{name} is not running")
         return member

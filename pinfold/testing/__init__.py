@@ -1,11 +1,13 @@
 """Conformance test suites for custom backends, fakes with fault injection, and faulty backends that validate the suites.
 
 To test a backend, subclass the suite for its kind, implement the hooks and run it with pytest.
+To test an application against failing processes, networks and disks, use `ChaosCluster` (needs the `server` extra).
 """
 
 from __future__ import annotations
 
 import sys
+from typing import TYPE_CHECKING
 
 if "pytest" in sys.modules:  # without this, an assertion of the kit fails and does not say what it has seen
     sys.modules["pytest"].register_assert_rewrite(f"{__name__}.tiers")
@@ -19,6 +21,21 @@ from .records import KIT_SCHEMA
 from .samples import Sample, make_sample
 from .stores import StoreConformance, run_store_kit
 from .tiers import FileTierConformance, FolderTierConformance, TierConformance, run_kit
+
+if TYPE_CHECKING:
+    from ..processes.cluster import ClusterOptions as ClusterOptions
+    from .chaos.cluster import ChaosCluster as ChaosCluster
+    from .chaos.cluster import InjectedFault as InjectedFault
+
+
+def __getattr__(name: str) -> object:
+    """Import the chaos kit on first use, so that the conformance suites work without ZeroMQ."""
+    if name in ("ChaosCluster", "ClusterOptions", "InjectedFault"):
+        from .chaos import cluster
+
+        return getattr(cluster, name)
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
 
 __all__ = [
     "BAD_STORES", "BAD_TIERS", "KIT_SCHEMA", "BadStore", "BadTier", "CrashImage", "Fault", "FileTierConformance",

@@ -51,6 +51,7 @@ HEAVY: dict[str, set[str]] = {
     "numpy": {"backends", "transport"},
     "opentelemetry": {"pinfold"},
     "prometheus_client": {"pinfold"},
+    "pytest": {"pinfold"},
     "sglang": {"pinfold"},
     "textual": {"pinfold"},
     "torch": {"backends", "pinfold"},  # there with SGLang, which brings it

@@ -1,0 +1,94 @@
+"""Routes a process's connections to the cluster through the relay, and turns off Unix sockets and shared memory for them."""
+
+from __future__ import annotations
+
+import atexit
+import os
+import time
+from collections.abc import Callable
+from contextvars import ContextVar
+from pathlib import Path
+from threading import Lock
+from typing import Final
+
+from ...transport.resolver import Resolver
+from .relay import HOST, REFUSAL_S, Relay
+from .rules import POLL_S, Rules
+from .storage import StorageFaults
+
+ACTOR: Final[ContextVar[str | None]] = ContextVar("actor", default=None)
+"""Overrides the process's name for the connections of one thread. "" exempts them from all faults."""
+
+SITECUSTOMIZE: Final = """\
+import importlib.machinery, os, runpy, sys
+from pinfold.testing.chaos.agent import install
+here = os.path.dirname(__file__)
+install(here)
+shadowed = importlib.machinery.PathFinder.find_spec("sitecustomize", [path for path in sys.path if path != here])
+if shadowed is not None:
+    runpy.run_path(shadowed.origin)
+"""
+
+
+class Agent(Resolver):
+    """Becomes the process's resolver. Addresses outside the cluster are left to the previous one."""
+
+    def __init__(self, rules: Rules, name: str) -> None:
+        self._rules = rules
+        self._name = name
+        self._relays: dict[int, Relay] = {}  # by process ID: a fork does not inherit the thread
+        self._lock = Lock()
+        self._closed = False
+        self._previous, Resolver.current = Resolver.current, self
+
+    def close(self) -> None:
+        with self._lock:
+            self._closed = True
+        while isinstance(Resolver.current, Agent) and Resolver.current._closed:
+            Resolver.current = Resolver.current._previous
+        if os.getpid() in self._relays:
+            self._relays.pop(os.getpid()).close()
+
+    def relayed(self, source: str, target: str, port: int) -> int:
+        with self._lock:
+            if self._closed:
+                return port
+            if os.getpid() not in self._relays:
+                self._relays[os.getpid()] = Relay(self._rules)
+            return self._relays[os.getpid()].port(source, target, port)
+
+    def lookup_for(self, address: str) -> Callable[[], str] | None:
+        route = self._route(address)
+        if route is None:
+            return self._previous.lookup_for(address)
+
+        def resolve() -> str:
+            begun = time.monotonic()
+            while time.monotonic() < begun + sum(self._rules.values("dns", *route[:2])):
+                time.sleep(POLL_S)
+            return f"tcp://{HOST}:{self.relayed(*route)}"
+
+        return resolve
+
+    def direct_sockets(self, address: str, name: str, port: str) -> tuple[str, str]:
+        route = self._route(address)
+        if route is None:
+            return self._previous.direct_sockets(address, name, port)
+        return "", port and str(self.relayed(*route[:2], int(port)))
+
+    def _route(self, address: str) -> tuple[str, str, int] | None:
+        actor = ACTOR.get()
+        for target, port in self._rules.ports.items():
+            if actor != "" and address in (f"tcp://{HOST}:{port}", f"tcp://localhost:{port}"):
+                return actor or self._name, target, port
+        return None
+
+
+def install(folder: str) -> None:
+    """Called at interpreter start-up. `folder` is named after the process."""
+    own = Path(folder)
+    rules = Rules(own.parents[1])
+    Agent(rules, own.name)
+    StorageFaults(rules, own.name).install()
+    (own / "installed").touch()
+    atexit.register(time.sleep, REFUSAL_S)  # the relay forwards the last messages

@@ -1,0 +1,306 @@
+"""The controller: a local cluster with methods that inject and heal faults."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import subprocess
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any, Final, Self
+
+from ...client import Connection, connect, zmq_wire
+from ...client.loop import LoopWire
+from ...core.answers import StatusReport
+from ...loops.roles import ADMIN
+from ...metrics import Flat
+from ...processes import probe
+from ...processes.cluster import ClusterError, ClusterOptions, LocalCluster, Member
+from ...settings.keys import client_key, file_of
+from ...settings.sources import Config
+from ...transport.keys import without_key
+from .agent import ACTOR, SITECUSTOMIZE, Agent
+from .relay import HOST
+from .rules import ANY, POLL_S, Rule, Rules
+
+CLIENT: Final = "client"
+Names = str | Iterable[str]
+
+
+class InjectedFault:
+    """An active fault. It ends at `heal()`, or at the end of a `with` block."""
+
+    def __init__(self, heal: Callable[[], None]) -> None:
+        self._heal = heal
+
+    def heal(self) -> None:
+        """End this fault and leave the others. Does not wait for the cluster to recover."""
+        self._heal()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.heal()
+
+
+class ChaosCluster(LocalCluster):
+    """A cluster of real processes on loopback, with fault injection. Use it as a context manager, from one thread at a time.
+
+    Faults address processes by name: `"directory"`, a node, `"client"` (this process), or a name given to `connect` or `spawn`.
+    `"*"` means all others. An unknown name raises ValueError. `kill`, `terminate`, `restart`, `pause` and `resume` take a name.
+    """
+
+    def __init__(self, options: ClusterOptions | None = None, config: Config | None = None) -> None:
+        super().__init__(options, config)
+        self._active: dict[object, list[Rule]] = {}
+        self._ports: dict[str, int] = {}
+        self._clients = {CLIENT}
+        self._spawned: dict[str, Member] = {}
+        self._connections: list[Connection] = []
+        self._agent: Agent | None = None
+
+    # ---- network faults --------------------------------------------------------------------------------------
+
+    def partition(self, a: Names, b: Names = ANY, *, one_way: bool = False) -> InjectedFault:
+        """Block all traffic between `a` and `b`. With `one_way`, block only the connections that `a` opens to `b`, like a
+        firewall; if `b` is a client, block the responses that it gets from `a`."""
+        return self._network("cut", a, b, 0, one_way)
+
+    def latency(self, a: Names, b: Names = ANY, *, ms: float, one_way: bool = False) -> InjectedFault:
+        """Delay the traffic between `a` and `b` by `ms` in each direction, or only from `a` to `b`."""
+        return self._network("latency", a, b, _positive("ms", ms) / 1_000, one_way)
+
+    def limit_bandwidth(self, a: Names, b: Names = ANY, *, bytes_per_s: float, one_way: bool = False) -> InjectedFault:
+        """Limit the traffic between each pair of processes in each direction, or only from `a` to `b`."""
+        return self._network("bandwidth", a, b, _positive("bytes_per_s", bytes_per_s), one_way)
+
+    def slow_dns(self, name: str, *, ms: float) -> InjectedFault:
+        """Make each lookup of a server's address take `ms`. Established connections are not affected."""
+        return self._network("dns", ANY, name, _positive("ms", ms) / 1_000, True)
+
+    # ---- storage faults --------------------------------------------------------------------------------------
+
+    def slow_disk(self, name: str, *, ms: float, seen_by: Names = ANY) -> InjectedFault:
+        """Delay each read, write, sync and listing of a process's disk, or of a shared store, by `ms`."""
+        return self._storage("slow", name, seen_by, _positive("ms", ms) / 1_000)
+
+    def hang_disk(self, name: str, *, seen_by: Names = ANY) -> InjectedFault:
+        """Block the file operations on a process's disk or a shared store. `seen_by` limits the fault to some nodes."""
+        return self._storage("hang", name, seen_by)
+
+    def fill_disk(self, name: str, *, seen_by: Names = ANY) -> InjectedFault:
+        """Fail each write to a process's disk or a shared store with ENOSPC. Reads and deletes succeed."""
+        return self._storage("full", name, seen_by)
+
+    def heal(self) -> None:
+        """End all faults, resume paused processes, restart killed ones, and wait until all nodes are ready."""
+        self._active.clear()
+        self._publish()
+        members = (self._spawned | self._members).values()
+        for member in members:
+            if member.alive and member.paused:
+                self.resume(member.name)
+        for member in members:
+            if member.process is None:
+                self.restart(member.name)
+        self.wait_ready(self.nodes)
+
+    # ---- applications ----------------------------------------------------------------------------------------
+
+    def connect(self, name: str = CLIENT, *, endpoints: Sequence[str] = (), **config: Any) -> Connection:
+        """Open a connection that faults know as `name`. It is closed with the cluster. `config` is as for `pinfold.connect`."""
+        self._add_client(name)
+        key = config.pop("key", file_of(self.keys_folder, ADMIN) if self.options.keys else "")
+
+        def make_wire(identity: str) -> LoopWire:
+            ACTOR.set(name)  # runs in the connection's own thread
+            return zmq_wire(identity, client_key(key) if key else None)
+
+        self._connections.append(connect(endpoints or self.endpoint, key=key, make_wire=make_wire, **config))
+        return self._connections[-1]
+
+    def environment(self, name: str = CLIENT) -> dict[str, str]:
+        """The environment for a Python process that you start yourself, so that faults know it and its children as `name`."""
+        self._add_client(name)
+        folder = self._folder / "agents" / name
+        if not folder.exists():
+            folder.mkdir(parents=True)
+            (folder / "sitecustomize.py").write_text(SITECUSTOMIZE, encoding="utf-8")
+        environment = super().environment(name)
+        return environment | {"PYTHONPATH": f"{folder}{os.pathsep}{environment['PYTHONPATH']}"}
+
+    def spawn(self, name: str, command: Sequence[str | Path], *, port: int = 0) -> Member:
+        """Start any program as the process `name`, and wait until it listens on loopback `port`, if given. Its disk is the folder
+        `data / name`. May be called before `start`, for a service that the cluster needs."""
+        self._prepare()
+        if name in self._members or name in self._spawned:
+            raise ValueError(f"a process named {name!r} already exists")
+        self._add_client(name)
+        self._spawned[name] = Member(name, tuple(map(str, command)), self.data, f"tcp://{HOST}:{port}" if port else "")
+        return self.restart(name)
+
+    def address(self, target: str, *, source: str = CLIENT, port: int = 0) -> str:
+        """`HOST:PORT` at which `source` reaches `target` subject to network faults, for protocols other than pinfold's.
+        `port` is needed for a second port of `target`, or before it is spawned."""
+        self._prepare()
+        assert self._agent is not None
+        if not port and target not in self._ports:
+            raise ValueError(f"{target!r} has no known port: pass port=")
+        self._add_client(source)
+        self._add_client(target)
+        self._ports.setdefault(target, port)
+        self._publish()
+        return f"{HOST}:{self._agent.relayed(source, target, port or self._ports[target])}"
+
+    # ---- observation, exempt from network faults -------------------------------------------------------------
+
+    def status(self, timeout_ms: int = 5_000) -> StatusReport:
+        """The directory's status report. Network faults do not apply to this query."""
+        with exempt():
+            return probe.status(self.endpoint, timeout_ms, self._key)
+
+    def wait_until(self, condition: Callable[[], object], timeout_ms: int = 30_000) -> None:
+        """Poll `condition` until it is true. Raises TimeoutError."""
+        until = time.monotonic() + timeout_ms / 1_000
+        while not condition():
+            if time.monotonic() > until:
+                raise TimeoutError(f"the condition was not met within {timeout_ms} ms")
+            time.sleep(5 * POLL_S)
+
+    def wait_ready(self, names: Iterable[str] = (), timeout_ms: int = 0) -> None:
+        """Wait until these nodes (default: all running ones) accept new groups. Raises ClusterError."""
+        with exempt():
+            super().wait_ready(names, timeout_ms)
+
+    def figures(self) -> dict[str, Flat | None]:
+        """The counters of each server, or None for one that does not respond."""
+        with exempt():
+            return super().figures()
+
+    def member(self, name: str) -> Member:
+        """The process called `name`, with its `pid`, `endpoint`, `exit_code` and `log_file`."""
+        members = self._members | self._spawned
+        return members[_known(name, members)]
+
+    def stop(self) -> None:
+        """End all faults, close the connections and stop all processes."""
+        agent, self._agent = self._agent, None
+        try:
+            if agent is not None:
+                self._active.clear()
+                self._rules.publish([], self._ports)
+            while self._connections:
+                self._connections.pop().close()
+        finally:
+            for member in self._spawned.values():
+                self._signal(member, signal.SIGKILL)
+                self._end(member, self.options.stop_ms)
+            super().stop()
+            if agent is not None:
+                agent.close()
+
+    # ---- internals -------------------------------------------------------------------------------------------
+
+    def _prepare(self) -> None:
+        if self._agent is None:
+            super()._prepare()
+            self._folder = self.data / "run" / "chaos"
+            self._folder.mkdir(exist_ok=True)
+            self._rules = Rules(self._folder)
+            self._agent = Agent(self._rules, CLIENT)
+            self._publish()
+
+    def _spawn(self, member: Member) -> None:
+        if member.name in self._members:
+            member.endpoint = member.endpoint or f"tcp://{HOST}:{probe.free_port()}"
+        if member.endpoint:
+            self._ports[member.name] = int(without_key(member.endpoint).rpartition(":")[2])
+            self._publish()
+        if member.name not in self._spawned:
+            super()._spawn(member)
+            return
+        member.paused, environment = False, self.environment(member.name)
+        with member.log_file.open("ab") as log:
+            member.process = subprocess.Popen(
+                member.arguments, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment, process_group=0
+            )
+
+    def _signal(self, member: Member, number: int) -> None:
+        if pid := member.pid:
+            with suppress(ProcessLookupError):
+                os.killpg(pid, number)  # each member leads its own group, so this includes its workers
+
+    def _await_up(self, member: Member) -> None:
+        if member.name not in self._spawned:
+            super()._await_up(member)
+        elif member.endpoint:
+            self.wait_until(lambda: not member.alive or not probe.why_unreached(member.endpoint), self.options.start_ms)
+            self._raise_for_ended([member.name])
+
+    def _add_client(self, name: str) -> None:
+        if not re.fullmatch(r"\w[\w.-]{0,127}", name):
+            raise ValueError(f"invalid process name {name!r}: use up to 128 letters, digits, '_', '.' and '-'")
+        self._clients.add(name)
+
+    def _names(self, names: Names) -> list[str]:
+        return [_known(name, {ANY, *self._clients}) for name in ([names] if isinstance(names, str) else names)]
+
+    def _network(self, kind: str, a: Names, b: Names, value: float, one_way: bool) -> InjectedFault:
+        sources, targets = self._names(a), self._names(b)
+        if ANY in sources + targets and len(sources + targets) > 2:  # the members of a group stay connected to each other
+            others = sorted(self._clients - {*sources, *targets})
+            sources, targets = (others if ANY in side else side for side in (sources, targets))
+        pairs = {(source, target) for source in sources for target in targets}
+        if not one_way:
+            pairs |= {(target, source) for source, target in pairs}
+        return self._inject([Rule(kind, *pair, value) for pair in sorted(pairs)])
+
+    def _storage(self, kind: str, name: str, seen_by: Names, value: float = 0) -> InjectedFault:
+        folders = {each: self.data / each for each in self._members | self._spawned}
+        folders |= {each: self.data / "stores" / each for each in self.options.stores}
+        folders |= {each: store.path for each, store in self.config.settings.stores.items()}
+        folder = folders[_known(name, folders)]
+        if name in self._spawned and not (self._folder / "agents" / name / "installed").exists():
+            raise ClusterError(f"storage faults need a running Python process, and {name} is not one: pause it instead")
+        return self._inject([Rule(kind, source, str(folder.resolve()), value) for source in self._names(seen_by)])
+
+    def _inject(self, rules: list[Rule]) -> InjectedFault:
+        if self._agent is None:
+            raise ClusterError("the cluster is not running")
+
+        def heal() -> None:
+            if self._active.pop(heal, None):
+                self._publish()
+
+        self._active[heal] = rules
+        self._publish()
+        return InjectedFault(heal)
+
+    def _publish(self) -> None:
+        self._rules.publish([rule for rules in self._active.values() for rule in rules], self._ports)
+
+
+@contextmanager
+def exempt() -> Iterator[None]:
+    """Exempt the probes that this thread makes from network faults."""
+    token = ACTOR.set("")
+    try:
+        yield
+    finally:
+        ACTOR.reset(token)
+
+
+def _known(name: str, names: Iterable[str]) -> str:
+    if name not in names:
+        raise ValueError(f"unknown name {name!r}: expected one of {', '.join(sorted(names))}")
+    return name
+
+
+def _positive(name: str, value: float) -> float:
+    if not 0 < value < float("inf"):
+        raise ValueError(f"{name} must be a positive number, not {value!r}")
+    return value

@@ -1,0 +1,132 @@
+"""A loopback TCP relay that stalls, delays and throttles connections.
+
+A partition stalls data and does not reset connections, like a network that drops packets: TCP delivers the data after it heals.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import time
+from contextlib import suppress
+from threading import Lock, Thread
+from typing import Final
+
+from .rules import POLL_S, Rules
+
+HOST: Final = "127.0.0.1"
+CHUNK_BYTES: Final = 256 << 10
+CHUNKS_MAX: Final = 64
+"""Chunks in flight in one direction of a connection. Beyond that, the sender feels backpressure."""
+REFUSAL_S: Final = 0.1
+"""Delay before closing a connection to a dead server. The relay has accepted it, so the peer would retry without backoff."""
+SLICE_S: Final = 0.05
+"""A bandwidth limit sends this much of a second's bytes at once."""
+
+
+class Relay:
+    """Serves all relayed connections of one process in one thread."""
+
+    def __init__(self, rules: Rules) -> None:
+        self._rules = rules
+        self._listeners: dict[tuple[str, str, int], socket.socket] = {}
+        self._busy_until: dict[tuple[str, str], float] = {}
+        self._lock = Lock()
+        self._loop = asyncio.SelectorEventLoop()
+        self._thread = Thread(target=self._loop.run_forever, name="pinfold-relay", daemon=True)
+        self._thread.start()
+
+    def port(self, source: str, target: str, port: int) -> int:
+        """The port at which `source` reaches `port` of `target`."""
+        with self._lock:
+            if self._loop.is_closed():
+                return port
+            listener = self._listeners.get((source, target, port))
+            if listener is None:
+                listener = self._listeners[source, target, port] = socket.create_server((HOST, 0))
+                listener.setblocking(False)
+                asyncio.run_coroutine_threadsafe(self._accept(listener, source, target, port), self._loop)
+            return int(listener.getsockname()[1])
+
+    def close(self) -> None:
+        with self._lock:
+            asyncio.run_coroutine_threadsafe(self._cancel_all(), self._loop).result()
+            self._loop.call_soon_threadsafe(self._loop.stop)
+            self._thread.join()
+            self._loop.close()
+            for listener in self._listeners.values():
+                listener.close()
+
+    async def _cancel_all(self) -> None:
+        for listener in self._listeners.values():
+            self._loop.remove_reader(listener)
+        await asyncio.sleep(POLL_S)  # lets each accepted socket reach the task that closes it
+        tasks = asyncio.all_tasks() - {asyncio.current_task()}
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _accept(self, listener: socket.socket, source: str, target: str, port: int) -> None:
+        async with asyncio.TaskGroup() as connections:
+            while True:
+                near, _ = await self._loop.sock_accept(listener)
+                connections.create_task(self._serve(near, source, target, port))
+
+    async def _serve(self, near: socket.socket, source: str, target: str, port: int) -> None:
+        with suppress(OSError), near, socket.socket() as far:
+            for end in (near, far):
+                end.setblocking(False)
+                end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            while self._rules.values("cut", source, target):
+                if near.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1) != b"\x01":  # no longer ESTABLISHED
+                    return
+                await asyncio.sleep(POLL_S)
+            try:
+                await self._loop.sock_connect(far, (HOST, port))
+            except OSError:
+                await asyncio.sleep(REFUSAL_S)
+                return
+            async with asyncio.TaskGroup() as tasks:
+                for reader, writer, path in ((near, far, (source, target)), (far, near, (target, source))):
+                    chunks: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(CHUNKS_MAX)
+                    tasks.create_task(self._read(reader, chunks))
+                    tasks.create_task(self._write(writer, chunks, (source, target), path))
+
+    async def _read(self, end: socket.socket, chunks: asyncio.Queue[tuple[float, bytes]]) -> None:
+        with suppress(OSError):
+            while data := await self._loop.sock_recv(end, CHUNK_BYTES):
+                await chunks.put((time.monotonic(), data))
+        await chunks.put((time.monotonic(), b""))
+
+    async def _write(
+        self, end: socket.socket, chunks: asyncio.Queue[tuple[float, bytes]], connection: tuple[str, str], path: tuple[str, str]
+    ) -> None:
+        """`connection`: the process that opened it, then the server. `path`: the sender, then the receiver."""
+        rules = self._rules
+        while True:
+            read_at, data = await chunks.get()
+            while (left := read_at + sum(rules.values("latency", *path)) - time.monotonic()) > 0:  # noqa: ASYNC110
+                await asyncio.sleep(min(left, POLL_S))
+            while self._is_cut(connection, path):  # noqa: ASYNC110  another process changes the rules
+                await asyncio.sleep(POLL_S)
+            with suppress(OSError):  # the reader of this socket sees the failure too, and passes it on
+                await self._send(end, memoryview(data), path)
+                if not data:
+                    end.shutdown(socket.SHUT_WR)
+            if not data:
+                return
+
+    def _is_cut(self, connection: tuple[str, str], path: tuple[str, str]) -> bool:
+        """No connection is ever opened to a client, so a cut towards it blocks the responses."""
+        rules = self._rules
+        return bool(rules.values("cut", *connection) or (path[1] not in rules.ports and rules.values("cut", *path)))
+
+    async def _send(self, end: socket.socket, data: memoryview, path: tuple[str, str]) -> None:
+        while data:
+            size = len(data)
+            if rates := self._rules.values("bandwidth", *path):
+                size, now = min(size, int(min(rates) * SLICE_S) + 1), time.monotonic()
+                until = self._busy_until[path] = max(now, self._busy_until.get(path, 0)) + size / min(rates)
+                await asyncio.sleep(until - now)
+            await self._loop.sock_sendall(end, data[:size])
+            data = data[size:]

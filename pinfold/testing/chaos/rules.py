@@ -1,0 +1,61 @@
+"""The active faults and the cluster's layout, shared between the controller and its processes through a file."""
+
+from __future__ import annotations
+
+import json
+import mmap
+import os
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, NamedTuple
+
+ANY: Final = "*"
+POLL_S: Final = 0.02
+"""How often a blocked operation checks whether its fault has ended."""
+_STAMP_BYTES: Final = 8
+
+
+class Rule(NamedTuple):
+    """One fault of process `source`. `target` is a process for network faults, and a folder for storage faults."""
+
+    kind: str
+    source: str
+    target: str
+    value: float = 0
+
+
+class Rules:
+    """A change takes effect in all processes before `publish` returns: readers check a stamp in shared memory at each use."""
+
+    def __init__(self, folder: Path) -> None:
+        self._file = folder / "rules.json"
+        with (folder / "stamp").open("a+b") as file:
+            file.truncate(_STAMP_BYTES)
+            self._stamp = mmap.mmap(file.fileno(), _STAMP_BYTES)
+        self._loaded: tuple[bytes, list[Rule], dict[str, int]] = b"", [], {}
+
+    def publish(self, rules: list[Rule], ports: dict[str, int]) -> None:
+        partial = self._file.with_suffix(".part")
+        partial.write_text(json.dumps([rules, ports]), encoding="utf-8")
+        partial.rename(self._file)
+        self._stamp[:] = os.urandom(_STAMP_BYTES)
+
+    def _load(self) -> tuple[bytes, list[Rule], dict[str, int]]:
+        stamp, loaded = self._stamp[:], self._loaded
+        if stamp != loaded[0]:
+            rules, ports = [], {}
+            with suppress(FileNotFoundError):  # the cluster has stopped
+                rules, ports = json.loads(self._file.read_text(encoding="utf-8"))
+            loaded = self._loaded = stamp, [Rule(*rule) for rule in rules], ports
+        return loaded
+
+    @property
+    def ports(self) -> dict[str, int]:
+        """The loopback port of each process that listens."""
+        return self._load()[2]
+
+    def of(self, source: str) -> list[Rule]:
+        return [rule for rule in self._load()[1] if rule.source in (source, ANY)]
+
+    def values(self, kind: str, source: str, target: str) -> list[float]:
+        return [rule.value for rule in self.of(source) if rule.kind == kind and rule.target in (target, ANY)]

@@ -1,0 +1,74 @@
+"""Applies slow, hung and full storage to one process, by wrapping the file functions of `os` and LMDB's commit."""
+
+from __future__ import annotations
+
+import errno
+import os
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from functools import wraps
+from typing import Any, Final
+
+from ...backends.base import StoreFull
+from ...core.driver import Outcome
+from .rules import POLL_S, Rule, Rules
+
+WRITES: Final = ("write", "writev", "pwrite", "pwritev", "posix_fallocate")
+TRANSFERS: Final = (*WRITES, "read", "readv", "pread", "preadv", "fsync", "fdatasync", "listdir", "scandir")
+"""Slow storage delays these. Hung storage also blocks `METADATA`."""
+METADATA: Final = ("open", "stat", "lstat", "rename", "replace", "link", "unlink", "ftruncate", "statvfs")
+
+
+class StorageFaults:
+    """The storage faults of the process called `name`."""
+
+    def __init__(self, rules: Rules, name: str) -> None:
+        self._rules = rules
+        self._name = name
+
+    def install(self) -> None:
+        for call in (*TRANSFERS, *METADATA):
+            setattr(os, call, self._wrap(call, getattr(os, call)))
+        with suppress(ImportError):
+            from ...backends.lmdb_database import Database
+
+            commit = Database.write
+
+            def write(database: Database, *arguments: Any, **options: Any) -> Any:
+                try:
+                    self._apply("write", database.folder)
+                except OSError as error:
+                    return Outcome.NOT_DONE, StoreFull(f"cannot write to the store in {database.folder}: {error.strerror}")
+                return commit(database, *arguments, **options)
+
+            setattr(Database, "write", write)  # noqa: B010  type checkers reject the assignment
+
+    def _wrap(self, call: str, real: Callable[..., Any]) -> Callable[..., Any]:
+        @wraps(real)
+        def faulty(*arguments: Any, **options: Any) -> Any:
+            if arguments:
+                self._apply(call, arguments[0])
+            return real(*arguments, **options)
+
+        return faulty
+
+    def _apply(self, call: str, file: Any) -> None:
+        begun = time.monotonic()
+        while rules := self._matching(file):
+            kinds = {rule.kind for rule in rules}
+            left = begun + sum(rule.value for rule in rules if call in TRANSFERS) - time.monotonic()
+            if "hang" in kinds or left > 0:
+                time.sleep(min(left, POLL_S) if left > 0 else POLL_S)
+            elif "full" in kinds and call in WRITES:
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+            else:
+                return
+
+    def _matching(self, file: Any) -> list[Rule]:
+        rules = [rule for rule in self._rules.of(self._name) if rule.kind in ("slow", "hang", "full")]
+        if rules:
+            with suppress(OSError, TypeError):  # the real call reports a bad argument
+                path = os.readlink(f"/proc/self/fd/{file}") if isinstance(file, int) else os.path.abspath(os.fsdecode(file))
+                return [rule for rule in rules if f"{path}/".startswith(f"{rule.target}/")]
+        return []

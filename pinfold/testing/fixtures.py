@@ -1,0 +1,23 @@
+"""pytest fixtures of the chaos kit. Enable them with `pytest_plugins = ["pinfold.testing.fixtures"]`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from ..processes.cluster import ClusterOptions
+from .chaos.cluster import ChaosCluster
+
+
+@pytest.fixture
+def chaos_options() -> ClusterOptions:
+    """The configuration of `chaos_cluster`. Override or parametrize this fixture to change it."""
+    return ClusterOptions(values={"node.dram": "64MiB", "node.ssd": "64MiB"})
+
+
+@pytest.fixture
+def chaos_cluster(chaos_options: ClusterOptions) -> Iterator[ChaosCluster]:
+    """A running `ChaosCluster`: by default a directory, the nodes n1, n2 and n3, and a store named `shared`."""
+    with ChaosCluster(chaos_options) as cluster:
+        yield cluster
