@@ -128,10 +128,20 @@ class Refusal:
         return "; ".join(parts)
 
 
+def _restore(kind: type[BaseException], args: tuple[object, ...]) -> BaseException:
+    """Unpickle an exception without calling its constructor, whose parameters need not be its `args`."""
+    error = kind.__new__(kind)
+    error.args = args
+    return error
+
+
 class PinfoldError(Exception):
     """Base class of pinfold's exceptions."""
 
     exit_code = 1
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return _restore, (type(self), self.args), vars(self)
 
 
 class RefusalError(PinfoldError):
@@ -163,6 +173,9 @@ class InvariantViolation(AssertionError):
         super().__init__(f"{invariant}: {what}{tail}")
         self.invariant = invariant
         self.story = story
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return _restore, (type(self), self.args), vars(self)
 
 
 def exit_code(refusal: Refusal, definite: bool) -> int:

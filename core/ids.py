@@ -7,10 +7,11 @@ derived from a clock or from randomness.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from enum import IntEnum
+from contextlib import suppress
+from enum import Enum, IntEnum
 from functools import lru_cache
 from hashlib import blake2b
-from typing import Final, NamedTuple, NewType
+from typing import Any, Final, NamedTuple, NewType, cast
 
 from attrs import define, field
 
@@ -159,43 +160,71 @@ WRITING, LOCAL, MIGRATING_OUT, REMOTE, MIGRATING_IN, EVICTING, EVICTED = State
 INCOMING, AUTHORITATIVE, REPLICA, RETIRING, FREEING = Role
 
 
+# Converters. `group_id` hashes the repr of each field, so equal values must have one spelling. A value that has no plain
+# equivalent is kept, and the call that uses it reports it.
+
+
+def _text(value: Any) -> str:
+    if type(value) is str:
+        return value
+    plain: Any = value.value if isinstance(value, Enum) else value
+    return str.__str__(plain) if isinstance(plain, str) else cast(str, value)
+
+
+def _integer(value: Any) -> int:
+    if type(value) is int:
+        return value
+    plain: Any = value.value if isinstance(value, Enum) else value
+    with suppress(TypeError, ValueError, OverflowError):
+        if int(plain) == plain:
+            return int(plain)
+    return cast(int, value)
+
+
+def _range(value: Any) -> tuple[int, int]:
+    if type(value) is tuple and len(value) == 2 and type(value[0]) is type(value[1]) is int:
+        return value
+    return cast("tuple[int, int]", _shape(value) if isinstance(value, Iterable) else value)
+
+
 def _name_of_dtype(dtype: object) -> str:
     """One name for what libraries spell in their own ways: `torch.float16`, `numpy.float16`, "float16"."""
-    return str(getattr(dtype, "__name__", dtype)).removeprefix("torch.")
+    return str(_text(getattr(dtype, "__name__", dtype))).removeprefix("torch.")
 
 
 def _shape(shape: Iterable[int]) -> tuple[int, ...]:
-    return tuple(shape)
+    return tuple(map(_integer, shape))
 
 
-@define
+@define(unsafe_hash=True)
 class Layout:
     """The element type and shape of one block. It is part of the cache key: a different layout is a different group."""
 
     dtype: str = field(default="uint8", converter=_name_of_dtype)
     shape: tuple[int, ...] = field(default=(), converter=_shape)
-    order: str = "C"
+    order: str = field(default="C", converter=_text)
 
 
-@define
+@define(unsafe_hash=True)
 class Key:
     """The cache key of a block group. Equal keys must mean equal data. Every field contributes to the group ID.
 
     `root` is the prefix of the chain's first group, or "" for the first group itself. A chain's groups share one shard.
+    Keys are hashable. NumPy scalars, enums and lists are converted to plain integers, strings and tuples.
     """
 
-    tenant: str
-    model: str
-    model_revision: str
-    layout: Layout
-    prefix: str
+    tenant: str = field(converter=_text)
+    model: str = field(converter=_text)
+    model_revision: str = field(converter=_text)
+    layout: Layout = field()
+    prefix: str = field(converter=_text)
     """Identifies all tokens up to the end of this group, usually as a hash."""
-    blocks: int
+    blocks: int = field(converter=_integer)
     """Number of blocks in the group."""
-    layers: tuple[int, int] = (0, 0)
-    heads: tuple[int, int] = (0, 0)
-    tokens: tuple[int, int] = (0, 0)
-    root: str = ""
+    layers: tuple[int, int] = field(default=(0, 0), converter=_range)
+    heads: tuple[int, int] = field(default=(0, 0), converter=_range)
+    tokens: tuple[int, int] = field(default=(0, 0), converter=_range)
+    root: str = field(default="", converter=_text)
 
     def __attrs_post_init__(self) -> None:
         if self.root == self.prefix:

@@ -206,6 +206,10 @@ class GotGroup:
     hold: HoldId | None
     data: Payload = ()
 
+    def __reduce__(self) -> tuple[object, ...]:
+        data = tuple(map(bytes, self.data))  # memoryviews do not pickle
+        return GotGroup, (self.group, self.route, self.blocks, self.checksum, self.checksums, self.tier, self.hold, data)
+
 
 @define
 class PutDone:
