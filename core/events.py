@@ -130,6 +130,13 @@ class InstanceFound:
 
 
 @define
+class TierWithdrawn:
+    """A tier is lost with its contents for the rest of this process."""
+
+    tier: Tier
+
+
+@define
 class EndAsked:
     """Shutdown was requested. Data held only in memory is flushed to disk first (rule 12)."""
 
@@ -142,7 +149,10 @@ class InstanceUnread:
     tier: Tier
 
 
-LocalFact = ProcessExited | RegistrationWithdrawn | WriterUncertain | QuarantineLifted | InstanceFound | InstanceUnread | EndAsked
+LocalFact = (
+    ProcessExited | RegistrationWithdrawn | WriterUncertain | QuarantineLifted | InstanceFound | InstanceUnread | EndAsked
+    | TierWithdrawn
+)  # fmt: skip
 
 
 @define

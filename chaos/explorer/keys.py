@@ -143,6 +143,7 @@ def node_key(state: NodeState) -> Key:
         tuple([tuple(c) for c in state.reads]),
         state.next_number,
         state.move_again_at > 0,
+        tuple(map(int, state.withdrawn)),
         None if state.unwritten is None else tuple([tuple(c) for c in state.unwritten]),
         state.started,
         state.fenced,

@@ -305,6 +305,7 @@ HANDLERS: Final[dict[type, Handler]] = {
     events.WriterUncertain: freeing.writer_uncertain,
     events.QuarantineLifted: freeing.quarantine_lifted,
     events.InstanceFound: instance_found,
+    events.TierWithdrawn: tiers.withdrawn,
     events.EndAsked: tiers.end_asked,
     events.InstanceUnread: instance_unread,
     events.PeerUnreachable: jobs.peer_unreachable,

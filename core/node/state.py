@@ -375,6 +375,8 @@ class NodeState:
     """The admission queue, oldest first."""
     promotions: dict[CopyId, tuple[Tier, int]] = Factory(dict[CopyId, tuple[Tier, int]])
     """Queued promotions, oldest first: the target tier and the size in slots."""
+    withdrawn: tuple[Tier, ...] = ()
+    """Tiers whose device is lost."""
 
     def copy(self) -> NodeState:
         """An independent state: dicts are copied, records are shared because nobody changes one."""
@@ -386,6 +388,7 @@ class NodeState:
             dict(self.failed_spills), dict(self.short), dict(self.unreadable), dict(self.uncompared), dict(self.unheard),
             dict(self.reads), self.next_number, self.move_again_at, None if self.unwritten is None else list(self.unwritten),
             self.read_back_at, self.scrub_at, self.started, self.fenced, dict(self.waiting), dict(self.promotions),
+            self.withdrawn,
         )  # fmt: skip
 
 
@@ -408,8 +411,9 @@ def new_state(config: NodeConfig) -> NodeState:
 
 def fills(state: NodeState) -> tuple[TierFill, ...]:
     """The fill of each local tier, fastest first."""
+    short = state.short | {tier: state.slots[tier].capacity for tier in state.withdrawn}
     return tuple(
-        TierFill(tier, slots.capacity, slots.used, slots.quarantined, state.short.get(tier, 0))
+        TierFill(tier, slots.capacity, slots.used, slots.quarantined, short.get(tier, 0))
         for tier, slots in state.slots.items()
     )
 

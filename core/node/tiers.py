@@ -18,7 +18,7 @@ from itertools import islice
 from ..commands import Spec
 from ..effects import CloneInstance
 from ..errors import InvariantViolation
-from ..events import EndAsked, InstanceCloned, WorkFailed
+from ..events import EndAsked, InstanceCloned, TierWithdrawn, WorkFailed
 from ..evolve import evolve
 from ..ids import SLOT_BYTES, CopyId, Reason, Tier, slots_of
 from ..orders import Prefetch
@@ -94,6 +94,19 @@ def end_asked(turn: Turn, _event: EndAsked) -> None:
         turn.state.unwritten = in_memory_alone(turn.state)
     else:
         turn.drop()
+
+
+def withdrawn(turn: Turn, event: TierWithdrawn) -> None:
+    """Report the tier's copies as lost, and stop offering and using its space."""
+    state = turn.state
+    if event.tier in state.withdrawn or event.tier not in state.slots:
+        turn.drop()
+        return
+    state.withdrawn += (event.tier,)
+    state.promotions.clear()
+    turn.heartbeat = True
+    for copy in tuple(state.warmth[event.tier]):
+        place_is_bad(turn, copy, event.tier, Reason.LOST)
 
 
 def in_memory_alone(state: NodeState) -> list[CopyId]:
@@ -227,7 +240,9 @@ def _start_promotions(turn: Turn) -> None:
         copy = state.copies.get(copy_id)
         if copy is not None and copy.condition is Condition.VERIFIED and len(copy.places) == 1:
             place = copy.places[0]
-            if place.instance.tier > tier and not stays(state, copy_id) and not _start(turn, copy, place, tier):
+            order = [room.tier for room in turn.config.tiers]
+            is_slower = order.index(place.instance.tier) > order.index(tier)
+            if is_slower and not stays(state, copy_id) and not _start(turn, copy, place, tier):
                 return
         del state.promotions[copy_id]
 

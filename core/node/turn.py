@@ -150,7 +150,7 @@ class Turn:
         """Whether this node has `tier`, and the group's tenant may use it."""
         if tier is Tier.DRAM and self.config.tenant not in ("", spec.key.tenant):
             return False
-        return tier in self.state.slots
+        return tier in self.state.slots and tier not in self.state.withdrawn
 
     def fits(self, spec: Spec, tier: Tier) -> bool:
         """Whether `allocate` would succeed."""

@@ -215,7 +215,8 @@ class Settings:
         return DirectoryConfig(stores=stores, quotas=quotas, **self.directory_limits)
 
     def node_config(self, address: Peer) -> NodeConfig:
-        """The node machine's, for a node that others reach at `address`. The fastest tier first.
+        """The node machine's, for a node that others reach at `address`. The fastest tier first: for a client in
+        another process, that is shared DRAM, and HBM is extra capacity below it.
 
         It has no `owners`: the process watches no other process, so nobody would end the guards of one that has died.
         """
@@ -223,7 +224,7 @@ class Settings:
         rooms = tuple(
             TierRoom(tier, size // SLOT_BYTES, slab, node.high_percent, node.low_percent, header_slots=0 if slab else 1)
             for tier, size, slab in (
-                (Tier.HBM, node.hbm_bytes, True), (Tier.DRAM, node.dram_bytes, True), (Tier.SSD, node.ssd_bytes, False)
+                (Tier.DRAM, node.dram_bytes, True), (Tier.HBM, node.hbm_bytes, True), (Tier.SSD, node.ssd_bytes, False)
             )
             if size >= SLOT_BYTES
         )

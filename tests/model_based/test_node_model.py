@@ -319,6 +319,15 @@ class NodeAgainstDictionary(Told):
 
     @precondition(lambda self: self.world.node.state.copies)
     @rule(sure=st.integers(0, 3))
+    def lose_the_fastest_tier(self, sure: int) -> None:
+        if sure != 3:
+            return
+        tier = self.world.node.config.tiers[0].tier
+        self.doubtful |= dict.fromkeys(self.world.node.state.warmth[tier])
+        self.world.step(events.TierWithdrawn(tier))
+
+    @precondition(lambda self: self.world.node.state.copies)
+    @rule(sure=st.integers(0, 3))
     def restart(self, sure: int) -> None:
         """A new boot: volatile tiers and half-made files are gone. One that is asked to end goes on serving."""
         if sure == 3:

@@ -406,3 +406,16 @@ def test_a_prefetch_takes_at_most_half_of_the_memory():
         world.put(copy, "g", tier=Tier.SSD)
     world.step(orders.Prefetch(0, (copy_id(9), C1, C2, C3, C4)))
     assert [work.source.copy for work in world.running(CloneInstance)] == [C1, C2]
+
+
+def test_withdrawn_tier_loses_its_copies_and_gets_no_new_ones():
+    world = NodeWorld(config_of(ssd=32))
+    world.register()
+    world.put(copy_id(1), "g")
+    world.step(events.TierWithdrawn(Tier.DRAM))
+    world.changes_nothing(events.TierWithdrawn(Tier.DRAM))
+    assert reports.CopyLost(copy_id(1), Reason.LOST) in world.facts()
+    world.put(copy_id(2), "g")
+    assert world.read(copy_id(2)).tier is Tier.SSD
+    world.complete_all()
+    assert world.read(copy_id(2)).tier is Tier.SSD
