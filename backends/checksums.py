@@ -9,8 +9,10 @@ from __future__ import annotations
 import zlib
 from collections.abc import Callable, Iterable
 from functools import cache
+from hashlib import blake2b, shake_128
 from typing import Any, Final
 
+from ..core.ids import SLOT_BYTES
 from .tier import TierRefused
 
 Checksum = Callable[[Any], int]
@@ -48,7 +50,42 @@ def _xxh3() -> Checksum:
     return xxh3
 
 
-_MAKERS: Final[dict[str, Callable[[], Checksum]]] = {"crc32": _crc32, "xxh3": _xxh3}
+ON_DEVICE: Final = "dot63"
+"""A checksum that a GPU computes with two tensor operations. The block is zero-padded to whole slots. Each slot's little-endian
+int32 words are multiplied by fixed, odd, pseudorandom weights and summed modulo 2**64. The host hashes these slot sums."""
+
+
+def dot_weights() -> bytearray:
+    """One little-endian int64 per word of a slot."""
+    weights = bytearray(shake_128(b"pinfold-dot63").digest(2 * SLOT_BYTES))
+    weights[::8] = bytes([low | 1 for low in weights[::8]])
+    return weights
+
+
+def of_slot_sums(sums: bytes) -> int:
+    return int.from_bytes(blake2b(sums, digest_size=8).digest(), "little") & MASK_63
+
+
+def _dot63() -> Checksum:
+    try:
+        import numpy
+    except ImportError:
+        raise TierRefused(f"the checksum {ON_DEVICE!r} needs the package numpy: pip install 'pinfold[tiers]'") from None
+    weights = numpy.frombuffer(dot_weights(), "<i8")
+
+    def slot_sums(slots: Any) -> bytes:
+        return bytes(numpy.einsum("ij,j->i", numpy.frombuffer(slots, "<i4").reshape(-1, len(weights)), weights).data)
+
+    def dot63(buffer: Any) -> int:
+        view = memoryview(buffer)
+        whole = len(view) - len(view) % SLOT_BYTES
+        tail = slot_sums(bytes(view[whole:]).ljust(SLOT_BYTES, b"\0")) if whole < len(view) else b""
+        return of_slot_sums(slot_sums(view[:whole]) + tail)
+
+    return dot63
+
+
+_MAKERS: Final[dict[str, Callable[[], Checksum]]] = {"crc32": _crc32, "xxh3": _xxh3, ON_DEVICE: _dot63}
 _made: dict[str, Checksum] = {}
 
 NAMES: Final = tuple(_MAKERS)

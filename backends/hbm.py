@@ -1,33 +1,37 @@
-"""The HBM tier: a slab on a device, filled and read through pinned memory. The only module of this layer that imports torch.
+"""The HBM tier: a slab in device memory.
 
-    bytes -> pinned memory -> slab          a stream of its own for each direction; the end of a copy is an event
-    bytes <- pinned memory <- slab
+    host bytes <-> pinned memory <-> slab     in a worker thread, on one stream per direction
+    caller's tensors -> snapshot -> slab      `snapshot` on the caller's stream, then a worker
+    caller's tensors <- scratch  <- slab      `read_into`, on the caller's stream
 
-Each call waits for its event, in a worker's thread and never in the loop of a node. Until it has come, the call is under way, and
-so the node's guard on the instance lasts: a copy that has begun can't be called back. A device that does not signal in time is
-lost with all that is on it (`TierLost`); what it may still read or write is kept from then on.
+A worker waits for its copies, so the node's guard on the instance outlasts them. A device that does not signal in time is lost
+with its contents (`TierLost`), and the slab is never freed, because a late copy may still use it.
 
-On `device="cpu"` the same code runs without any device; tests hand in engines that are late.
+With `device="cpu"` the same code runs without a device.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from itertools import accumulate, pairwise
 from threading import Lock
 from typing import Any, Final, Protocol
 
 from ..core.commands import Spec
 from ..core.effects import Instance
-from ..core.ids import SLOT_BYTES, CopyId, Runs
+from ..core.ids import SLOT_BYTES, CopyId, GroupId, Runs
 from ..core.requests import Payload
+from .checksums import ON_DEVICE, dot_weights, of_slot_sums
 from .slab import Piece, Pieces, joined, pieces_of
-from .tier import TierFull, TierIo, TierLost, TierRefused
-from .volatile import VolatileTier
+from .tier import DeviceBuffer, TierFull, TierIo, TierLost, TierRefused, check_blocks
+from .volatile import Holding, VolatileTier
 
 try:
     import torch
+
+    from .tensors import Streams, pack, scatter, split
 except ImportError:
     raise TierRefused("an HBM tier needs torch, which is not installed: pip install 'pinfold[torch]'") from None
 
@@ -60,8 +64,11 @@ class Stream:
     def __init__(self, device: torch.device) -> None:
         self._stream = _cuda.Stream(device)
 
+    def current(self) -> Any:
+        return _cuda.stream(self._stream)
+
     def copy(self, target: torch.Tensor, source: torch.Tensor) -> None:
-        with _cuda.stream(self._stream):
+        with self.current():
             target.copy_(source, non_blocking=True)
 
     def event(self) -> Event:
@@ -89,14 +96,15 @@ class _Way:
 
     def __init__(self, engine: Engine, pinned: bool) -> None:
         self.engine = engine
-        self.staging = torch.empty(STAGING_BYTES, dtype=torch.uint8, pin_memory=pinned)
+        self.staging = torch.empty(STAGING_BYTES, dtype=torch.uint8, device="cpu", pin_memory=pinned)
         self.bytes = self.staging.numpy()
         self.lock = Lock()
 
 
 class HbmTier(VolatileTier):
     """Blocks lie in slots as in `DramTier`. `engine` makes what copies in one direction; by default a stream of the device.
-    `tell_lost` is told once why the device is lost: only another process can use it again.
+    `tell_lost` is told once why the device is lost: only another process can use it again. A `device` without an index
+    is the current device of the calling thread.
 
     Raises TierFull if the device has no room for the slab, TierIo if there is no such device.
     """
@@ -113,16 +121,94 @@ class HbmTier(VolatileTier):
         self._lost_s = lost_s
         self._lost = ""
         self._where: dict[tuple[CopyId, Runs], tuple[Pieces, ...]] = {}
+        self._device_sums: dict[tuple[CopyId, Runs], tuple[int, ...]] = {}
+        self._newest: dict[GroupId, Holding] = {}
         try:
             place = torch.device(device)
             on_device = place.type != "cpu"
             self._slab = torch.zeros(slots * SLOT_BYTES, dtype=torch.uint8, device=place)
-            make = engine or ((lambda: Stream(place)) if on_device else AtOnce)
+            self.device = self._slab.device
+            self._weights = torch.empty(SLOT_BYTES // 4, dtype=torch.int64, device=self.device)
+            self._weights.copy_(torch.frombuffer(dot_weights(), dtype=torch.int64), non_blocking=True)
+            if on_device:
+                _cuda.current_stream(self.device).synchronize()  # other streams do not wait for the zeroing
+            make = engine or ((lambda: Stream(self.device)) if on_device else AtOnce)
             self._in, self._out = _Way(make(), on_device), _Way(make(), on_device)
         except torch.OutOfMemoryError as error:
             raise TierFull(f"cannot allocate {slots * SLOT_BYTES} bytes on {device}: {_sentence(error)}") from None
         except (RuntimeError, AssertionError) as error:
             raise TierIo(f"{device} can't be used: {_sentence(error)}") from None
+
+    @property
+    def is_lost(self) -> bool:
+        return bool(self._lost)
+
+    # ---- for callers in this process -------------------------------------------------------------------------------
+
+    def snapshot(self, blocks: Sequence[Sequence[Any]]) -> tuple[tuple[DeviceBuffer, ...], tuple[int, ...]] | None:
+        """A private device copy of blocks, each given as its tensors, and their checksums. None if they must take the host path.
+        The caller's tensors are free again on return, however late the write runs."""
+        tensors = [part for parts in blocks for part in parts]
+        sizes = [sum(part.nbytes for part in parts) for parts in blocks]
+        if self._lost or not all(sizes) or any(tensor.device != self.device for tensor in tensors):
+            return None
+        try:
+            with Streams(tensors).copying():
+                scratch = torch.empty(sum(map(_padded, sizes)), dtype=torch.uint8, device=self.device)
+                flats = _blocks_in(scratch, sizes)
+                for flat, parts in zip(flats, blocks, strict=True):
+                    for room, part in split(flat, parts):
+                        pack(room, part)
+                return tuple(map(DeviceBuffer, flats)), _block_sums(self._slot_sums(scratch).cpu(), sizes)
+        except torch.OutOfMemoryError:
+            return None
+
+    def newest(self, group: GroupId) -> Holding | None:
+        """The newest sealed instance of a group."""
+        return None if self._lost else self._newest.get(group)
+
+    def read_into(self, holding: Holding, targets: Sequence[Sequence[Any]], streams: Streams) -> bool:
+        """Verify an instance on the device and copy it to `targets`: the tensors of each block, or of all blocks together.
+        False if the node must be asked instead. No guard is taken: slots that were reused meanwhile fail verification."""
+        sizes, slab = holding.spec.sizes, self._slab
+        expected = self._device_sums.get((holding.instance.copy, holding.instance.slots))
+        if expected is None:
+            return False
+        try:
+            with streams.copying():
+                scratch = torch.cat(_runs_in(slab, holding.instance))
+                flats = _blocks_in(scratch, sizes)
+                if _block_sums(self._slot_sums(scratch).cpu(), sizes) != expected:
+                    return False
+                if len(targets) != len(flats):
+                    flats = [scratch if scratch.nbytes == sum(sizes) else torch.cat(flats)]
+                scatter(flats, targets)
+        except torch.OutOfMemoryError:
+            return False
+        return True
+
+    def _slot_sums(self, slots: Any) -> Any:
+        """The device's share of the `ON_DEVICE` checksum, in parts that bound the temporary memory."""
+        words = slots.view(torch.int32).view(-1, SLOT_BYTES // 4)
+        return torch.cat([(part * self._weights).sum(1) for part in words.split(STAGING_BYTES // SLOT_BYTES)])
+
+    def write(self, instance: Instance, spec: Spec, blocks: Sequence[int], checksums: Sequence[int], data: Payload) -> None:
+        if not data or not all(type(buffer) is DeviceBuffer for buffer in data):
+            super().write(instance, spec, blocks, checksums, data)
+            return
+        self._open()
+        check_blocks(instance, spec, blocks)
+        if list(map(len, data)) != [spec.sizes[block] for block in blocks] or len(checksums) != len(blocks):
+            raise TierRefused(f"a write to {instance.copy} does not match its spec")
+        self._check(instance, spec)
+        holding = self._holding_for(instance, spec)
+        where = self._where[instance.copy, instance.slots]
+        with self._in.lock, self._working(self._in):
+            for block, buffer in zip(blocks, data, strict=True):
+                for source, piece in split(buffer.tensor, [self._slab[start:end] for start, end in where[block]]):
+                    self._in.engine.copy(piece, source)
+        for block, announced in zip(blocks, checksums, strict=True):
+            holding.checksums[block] = announced
 
     # ---- what `VolatileTier` leaves to us --------------------------------------------------------------------------
 
@@ -138,6 +224,31 @@ class HbmTier(VolatileTier):
 
     def _drop(self, instance: Instance, spec: Spec) -> None:
         del self._where[instance.copy, instance.slots]
+        self._device_sums.pop((instance.copy, instance.slots), None)
+        if spec.group in self._newest and self._newest[spec.group].instance == instance:
+            del self._newest[spec.group]
+
+    def _sums(self, holding: Holding) -> tuple[int, ...]:
+        """Also records device checksums for `read_into`. Other algorithms need the bytes on the host."""
+        instance, spec = holding.instance, holding.spec
+        if not spec.slots:
+            return super()._sums(holding)
+        with self._in.lock, self._working(self._in):  # the only stream that writes the slab
+            runs = _runs_in(self._slab, instance)
+            for pieces in filter(None, self._where[instance.copy, instance.slots]):
+                if (end := pieces[-1][1]) % SLOT_BYTES:
+                    self._slab[end : _padded(end)].zero_()
+            sums = torch.empty(spec.slots, dtype=torch.int64, device="cpu", pin_memory=self._slab.is_cuda)
+            sums.copy_(torch.cat(list(map(self._slot_sums, runs))), non_blocking=True)
+        found = _block_sums(sums, spec.sizes)
+        if not holding.sealed:
+            self._device_sums[instance.copy, instance.slots] = found
+        return found if spec.checksum == ON_DEVICE else super()._sums(holding)
+
+    def _sealed(self, holding: Holding) -> None:
+        known = self._newest.get(holding.spec.group)
+        if known is None or known.instance.copy <= holding.instance.copy:
+            self._newest[holding.spec.group] = holding
 
     def _put(self, instance: Instance, block: int, view: memoryview) -> None:
         at = 0
@@ -164,27 +275,37 @@ class HbmTier(VolatileTier):
     def close(self) -> None:
         super().close()
         if not self._lost:  # else the device may still be at work there
-            self._slab = torch.empty(0, dtype=torch.uint8)
+            self._slab = torch.empty(0, dtype=torch.uint8, device="cpu")
 
     # ---- the device ------------------------------------------------------------------------------------------------
 
     def _copy(self, way: _Way, pieces: Sequence[Piece], *, inward: bool) -> None:
         """Between pinned memory and the slab. Back when the device has let go of both."""
-        self._is_there()
         at = 0
-        try:
+        with self._working(way):
             for start, end in pieces:
                 there, here = self._slab[start:end], way.staging[at : at + end - start]
                 way.engine.copy(*((there, here) if inward else (here, there)))
                 at += end - start
-            self._await(way.engine.event())
-        except RuntimeError as error:  # CUDA's errors are for good: the device has to be opened anew
+
+    @contextmanager
+    def _working(self, way: _Way) -> Iterator[None]:
+        """Run the block's device work on the stream of `way`, and wait for it."""
+        self._is_there()
+        try:
+            with torch.inference_mode(), way.engine.current() if isinstance(way.engine, Stream) else nullcontext():
+                yield
+                self._await(way.engine.event())
+        except RuntimeError as error:
+            # These two leave the device usable. Queued copies are harmless: later work on their stream runs after them.
+            if isinstance(error, torch.OutOfMemoryError) or "captur" in _sentence(error).lower():
+                raise TierIo(f"the device is temporarily unavailable: {_sentence(error)}") from None
             self._lose(f"the device has failed: {_sentence(error)}")
 
     def _await(self, event: Event) -> None:
         until, pause_s = time.monotonic() + self._lost_s, 2e-5
         while not event.query():
-            if time.monotonic() >= until:
+            if time.monotonic() >= until and not event.query():  # this thread may have been the slow one
                 self._lose(f"a device copy timed out after {self._lost_s} s")
             time.sleep(pause_s)
             pause_s = min(2 * pause_s, 1e-3)
@@ -199,6 +320,28 @@ class HbmTier(VolatileTier):
             self._lost = why
             self._tell_lost(why)
         raise TierLost(self._lost)
+
+
+def _padded(size: int) -> int:
+    return -(-size // SLOT_BYTES) * SLOT_BYTES
+
+
+def _runs_in(slab: Any, instance: Instance) -> list[Any]:
+    return [slab[first * SLOT_BYTES : (first + count) * SLOT_BYTES] for first, count in instance.slots]
+
+
+def _blocks_in(slots: Any, sizes: Sequence[int]) -> list[Any]:
+    """Views of the blocks in consecutive slots. Zeroes the padding after each."""
+    rooms = list(zip(slots.split(list(map(_padded, sizes))), sizes, strict=True))
+    for room, size in rooms:
+        if size % SLOT_BYTES:
+            room[size:].zero_()
+    return [room[:size] for room, size in rooms]
+
+
+def _block_sums(slot_sums: Any, sizes: Sequence[int]) -> tuple[int, ...]:
+    sums, ends = slot_sums.numpy(), accumulate([_padded(size) // SLOT_BYTES for size in sizes], initial=0)
+    return tuple([of_slot_sums(sums[start:end].tobytes()) for start, end in pairwise(ends)])
 
 
 def _parts(pieces: Sequence[Piece]) -> Iterator[list[Piece]]:

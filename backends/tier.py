@@ -212,8 +212,27 @@ def check_write(
     return views
 
 
+class DeviceBuffer:
+    """A block of a write that is still in device memory. The HBM tier copies `tensor`; for other tiers `flat` downloads it."""
+
+    def __init__(self, tensor: Any) -> None:
+        self.tensor = tensor
+        self.nbytes: int = tensor.nbytes
+
+    def __len__(self) -> int:
+        return self.nbytes
+
+    def download(self) -> memoryview:
+        try:
+            return memoryview(self.tensor.cpu().numpy())
+        except RuntimeError as error:
+            raise TierIo(f"cannot copy a block from the device: {error}") from None
+
+
 def flat(buffer: Any) -> memoryview:
     """A buffer as a one-dimensional view of bytes, without a copy. Raises TierRefused for what is none."""
+    if type(buffer) is DeviceBuffer:
+        return buffer.download()
     try:
         view = memoryview(buffer)
         if view.nbytes == 0:

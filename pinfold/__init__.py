@@ -7,13 +7,8 @@ only attrs.
 storage tiers, `pinfold.transport` the networking, and `pinfold.packing` the serialization.
 """
 
-from .backends.base import StoreError
-from .backends.tier import TierError
-from .client import Connection, connect
-from .client.advice import Advice, Costs, Worker, advise
-from .client.aio import AsyncConnection, connect_async
-from .client.loop import CallFailed, ConnectionEnded
-from .client.writer import Writer
+from typing import TYPE_CHECKING
+
 from .core.answers import (
     Awaited,
     CommandCancelled,
@@ -53,20 +48,40 @@ from .core.errors import PinfoldError, Refusal, RefusalError, WorldError
 from .core.ids import Cause, CopyId, HoldId, HoldKind, Key, Layout, MovePolicy, Reason, Role, State, Tier
 from .core.reports import TierFill
 from .core.requests import NodeStatus
-from .local import LocalCache
-from .settings.sources import ConfigError
-from .transport.base import MisuseError
-from .transport.regions import shared_buffer
+from .platforms import IS_LINUX
+
+if TYPE_CHECKING or IS_LINUX:
+    from .backends.base import StoreError
+    from .backends.tier import TierError
+    from .client import Connection, connect
+    from .client.advice import Advice, Costs, Worker, advise
+    from .client.aio import AsyncConnection, AsyncWriter, connect_async
+    from .client.keys import chain_keys
+    from .client.loop import CallFailed, ConnectionEnded
+    from .client.writer import Writer
+    from .local import LocalCache
+    from .settings.sources import ConfigError
+    from .transport.base import MisuseError
+    from .transport.regions import shared_buffer
+else:
+
+    def __getattr__(name):
+        from .platforms import require_linux
+
+        if name in __all__:
+            require_linux(f"pinfold.{name}")
+        raise AttributeError(f"module 'pinfold' has no attribute {name!r}")
+
 
 __all__ = [
-    "Advice", "AsyncConnection", "Awaited", "CallFailed", "Cause", "ClientConfig", "CommandCancelled", "ConfigError",
-    "Connection", "ConnectionEnded", "CopyId", "CopyLine", "Costs", "Created", "Degradation", "Described", "Done",
+    "Advice", "AsyncConnection", "AsyncWriter", "Awaited", "CallFailed", "Cause", "ClientConfig", "CommandCancelled",
+    "ConfigError", "Connection", "ConnectionEnded", "CopyId", "CopyLine", "Costs", "Created", "Degradation", "Described", "Done",
     "DrainAccepted", "EvictAccepted", "Exists", "Explained", "GotGroup", "GroupLine", "HoldId", "HoldKind", "HoldLine", "Holder",
     "Joined", "Key", "Layout", "Listed", "LocalCache", "Located", "Missing", "MisuseError", "MoveAccepted", "MoveCancelled",
     "MovePolicy", "NodeLine", "NodeStatus", "PinfoldError", "Pinned", "PrefixPinned", "PurgeAccepted", "PutDone", "Reason",
     "Referred", "Refusal", "RefusalError", "Refused", "Released", "ReplicaAccepted", "ReplicaDropped", "RequestReleased", "Role",
     "Route", "Spec", "State", "StatusReport", "StoreError", "Tier", "TierError", "TierFill", "Worker", "WorldError", "Writer",
-    "advise", "connect", "connect_async", "shared_buffer",
+    "advise", "chain_keys", "connect", "connect_async", "shared_buffer",
 ]  # fmt: skip
 
 __version__ = "0.1.0.dev0"

@@ -28,12 +28,14 @@ from .backends.ceiling import CeilingStore
 from .backends.memory import MemoryStore
 from .backends.memory_tier import MemoryTier
 from .backends.ssd import disk_of_a_node
+from .backends.tier import DeviceBuffer
 from .client import Connection, start
+from .client.device import LocalDevice
 from .core.directory.state import FORMAT, RECORD_TYPES
 from .core.driver import TermEnded
 from .core.errors import PeerError, WorldError
-from .core.events import PeerUnreachable
-from .core.ids import SLOT_BYTES, NodeName, Peer, Tier
+from .core.events import PeerUnreachable, TierWithdrawn
+from .core.ids import SLOT_BYTES, GroupId, NodeName, Peer, Tier
 from .core.node import Node
 from .core.plain import pack, unpack
 from .core.requests import Write
@@ -47,6 +49,7 @@ from .transport.envelope import FROM_CALLERS
 
 if TYPE_CHECKING:
     from .backends.base import MetadataStore
+    from .backends.hbm import HbmTier
     from .backends.tier import ByteTier, FolderTier
     from .settings import Settings
 
@@ -64,7 +67,7 @@ class LocalCache(Connection):
 
     - `dram`, `ssd`, `hbm`: tier capacities, as `"10GiB"` or a number of bytes.
     - `path`: the folder of the SSD tier, which requires `pinfold[lmdb,tiers]`. Reopening it restores the cache.
-    - `device`: the torch device of the HBM tier.
+    - `device`: the torch device of the HBM tier. `"cuda"` is the calling thread's current device.
     - `settings`: any other settings, such as `{"directory.eviction": "lfu"}`.
     - `open_disk`: builds the disk tier for a folder. Pass a factory to use a custom tier.
     - `config`: as for `connect`.
@@ -85,7 +88,12 @@ class LocalCache(Connection):
         }  # fmt: skip
         loaded = load({**values, **(settings or {})}).settings
         folder = None if path is None else Path(path)
-        super().__init__(start(DIRECTORY, lambda identity: _Wire(Peer(identity), loaded, folder, open_disk), config))
+        slab = None
+        if loaded.node.hbm_bytes >= SLOT_BYTES:  # in this thread, because the current device is per thread
+            from .backends.hbm import HbmTier
+
+            slab = HbmTier(loaded.node.hbm_bytes // SLOT_BYTES, loaded.node.device)
+        super().__init__(start(DIRECTORY, lambda identity: _Wire(Peer(identity), loaded, folder, open_disk, slab), config))
 
     def close(self, *, timeout_ms: int = CLOSE_MS) -> None:
         """Flush memory to the disk tier, if there is one, and shut down."""
@@ -135,7 +143,7 @@ class _Port:
             self._lost[Peer(target)] = None
             return
         if self._copies and type(message) is Write:
-            message.data = tuple(map(bytes, message.data))
+            message.data = tuple([block if type(block) is DeviceBuffer else bytes(block) for block in message.data])
         port.inbox.append((self._name, message))
 
     def poll(self, _timeout_ms: int, _fds: Sequence[int] = ()) -> list[tuple[Peer, Any]]:
@@ -155,11 +163,12 @@ class _Wire(_Port):
     """The client's. While it waits for messages, directory and node have their turns."""
 
     def __init__(
-        self, identity: Peer, settings: Settings, path: Path | None, open_disk: Callable[[Path], FolderTier]
+        self, identity: Peer, settings: Settings, path: Path | None, open_disk: Callable[[Path], FolderTier], hbm: HbmTier | None
     ) -> None:
         ports: dict[str, _Port] = {}
         super().__init__(identity, ports, copies=path is not None or settings.node.hbm_bytes > 0)
         self.shared = Shared()
+        self.device = None if hbm is None else LocalDevice(hbm, NodeName(settings.node.name), NODE, self._checksum_of)
         self._open_disk = open_disk
         self._lock = Lock()  # over the bell
         self._bell = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
@@ -201,14 +210,15 @@ class _Wire(_Port):
     def _make_node(
         self, settings: Settings, path: Path | None, ports: dict[str, _Port], log: Log, stack: ExitStack
     ) -> NodeLoop:  # fmt: skip
-        config = evolve(settings.node_config(NODE), directories=(DIRECTORY,))
+        config = settings.node_config(NODE)
+        rooms = tuple(sorted(config.tiers, key=lambda room: room.tier))  # in the caller's process, HBM is the fastest tier
+        config = evolve(config, directories=(DIRECTORY,), tiers=rooms)
         tiers: dict[Tier, ByteTier] = {}
         folders: dict[NodeName, FolderTier] = {}
         for room in config.tiers:
             if room.tier is Tier.HBM:
-                from .backends.hbm import HbmTier
-
-                tiers[Tier.HBM] = HbmTier(room.slots, settings.node.device)
+                assert self.device is not None
+                tiers[Tier.HBM] = self.device.tier
             elif room.tier is Tier.DRAM:
                 tiers[Tier.DRAM] = self._memory(room.slots)
             else:
@@ -227,6 +237,11 @@ class _Wire(_Port):
         )  # fmt: skip
         loop.begin()
         return loop
+
+    def _checksum_of(self, group: GroupId) -> str:
+        """Called from any thread."""
+        record = self._directory.machine.state.groups.get(group)
+        return "" if record is None else record.spec.checksum
 
     def _memory(self, slots: int) -> ByteTier:
         """With numpy, a slab that callers read by themselves."""
@@ -270,6 +285,10 @@ class _Wire(_Port):
         """Let both go on for as long as one of them has something to do."""
         for _ in range(ROUNDS_MAX):
             busy = False
+            if self.device is not None and self.device.tier.is_lost and not self._node.machine.state.withdrawn:
+                self._node.log.error("device lost: continuing without the HBM tier")
+                self._node.step(TierWithdrawn(Tier.HBM))
+                self._turn(self._node.turn)
             for loop, port in ((self._directory, DIRECTORY), (self._node, NODE)):
                 due = loop.due_ms
                 is_due = due is not None and due <= self._now_ms()
@@ -321,7 +340,7 @@ class _Wire(_Port):
         """The node says goodbye, and writes down what is in memory alone, if it has a disk."""
         if self._host.reason:
             return
-        self.shared = Shared()
+        self.shared, self.device = Shared(), None
         self._host.reason = "closed"
         with self._stack, suppress(WorldError, WireClosed):
             while self._node.turn() is None:

@@ -289,7 +289,8 @@ def write_blocks(turn: Turn, record: CallRecord) -> None:
         return
     record = turn.update(record, step="write", unknown_until=turn.now + turn.config.reserve_wait_ms)
     message = r.Write(turn.config.client, turn.token(), copy, op.blocks, op.checksums, op.data)
-    wire.ask(turn, record.call, "write", node, message, size=sum([memoryview(block).nbytes for block in op.data]))
+    size = sum([(block if hasattr(block, "nbytes") else memoryview(block)).nbytes for block in op.data])
+    wire.ask(turn, record.call, "write", node, message, size=size)
 
 
 def blocks_written(turn: Turn, record: CallRecord, news: News) -> None:

@@ -9,6 +9,8 @@ import sys
 from collections.abc import Sequence
 from typing import Final
 
+from ..platforms import require_linux
+
 EXTRAS: Final = {
     "click": "cli", "zmq": "wire", "msgspec": "wire", "lmdb": "lmdb", "numpy": "tiers", "xxhash": "tiers",
     "prometheus_client": "metrics",
@@ -22,6 +24,7 @@ APART: Final = {"textual": "top"}
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run one command line (that of the process by default); the exit code (docs/reference/errors.md)."""
     try:
+        require_linux("the command line")
         from .root import run
 
         return run(arguments)

@@ -14,7 +14,7 @@ import os
 import select
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from concurrent.futures import Future, wait
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import contextmanager
 from difflib import get_close_matches
 from functools import partial
@@ -24,12 +24,11 @@ from typing import Any, Final, Self, TypeVar
 
 import attrs
 
-from ..backends.checksums import best
 from ..core import answers as a
 from ..core import commands as c
-from ..core.client.calls import BeginGroup, Done, Failed, GetGroup, GotGroup, Op, PutDone
+from ..core.client.calls import BeginGroup, Done, GetGroup, GotGroup, Op, PutDone
 from ..core.client.state import ClientConfig, Degradation
-from ..core.errors import Refusal, WorldError
+from ..core.errors import WorldError
 from ..core.ids import NO_COPY, CopyId, HoldId, Key, MovePolicy, NodeName, Peer, Tier
 from ..core.requests import NodeStatus
 from ..loops.client import Answer, CallFailed, LoopWire
@@ -41,6 +40,8 @@ from ..transport.keys import KeyPair, identity_of, key_of
 from . import calls, chains
 from .advice import COSTS, Advice, Costs, Worker, advise, where
 from .calls import Group, Request
+from .device import choose_checksum
+from .filling import Filling
 from .loop import GRACE_MS, Loop
 from .nearby import Nearby
 from .writer import Writer
@@ -125,6 +126,7 @@ class Base:
     def __init__(self, loop: Loop) -> None:
         self._loop = loop
         self._nearby = Nearby(loop)
+        self._fillers = ThreadPoolExecutor(2, "pinfold-fill")  # starts no thread until it is used
         # A named session is there to outlive us; a fresh one ends with us.
         self._ends = not loop.config.session_name
         self._finalizer = weakref.finalize(self, loop.close, end_session=self._ends, timeout_ms=CLOSE_MS)
@@ -150,9 +152,19 @@ class Base:
         """Cumulative counters, such as `retries`, `stale_routes`, `breakers_opened` and `failed.<reason>`."""
         return dict(self._loop.machine.state.counters)
 
+    def _beginning(self, key: Key, sizes: int | Sequence[int], node: str, tier: Tier, request: str, keep_pin: bool) -> BeginGroup:
+        group, each = calls.id_of(key), (sizes,) * key.blocks if isinstance(sizes, int) else tuple(sizes)
+        spec = c.Spec(group, key, each, request=request, checksum=choose_checksum(self._loop.device, group, tier))
+        return BeginGroup(spec, NodeName(node), tier, request, keep_pin)
+
+    def _writer(self, op: BeginGroup, begun: Done, timeout_ms: int) -> Writer:
+        submit, wait = partial(self._loop.submit, timeout_ms=timeout_ms), partial(self._loop.wait, timeout_ms=timeout_ms)
+        return Writer(op.spec, begun.value, submit, wait, keep_pin=op.keep_pin, device=self._loop.device)
+
     def _close(self, timeout_ms: int) -> None:
         self._finalizer.detach()
         self._loop.close(end_session=self._ends, timeout_ms=timeout_ms)
+        self._fillers.shutdown(wait=False)
 
 
 class Connection(Base):
@@ -248,7 +260,7 @@ class Connection(Base):
             calls.put(
                 key, blocks, node=node, tier=tier, request=request, sequence=sequence, keep_pin=keep_pin,
                 block_ids=block_ids, parent=parent, priority=priority, recompute_cost=recompute_cost,
-                ttl_ms=ttl_ms, checksum=checksum,
+                ttl_ms=ttl_ms, checksum=checksum, device=self._loop.device,
             ),
             timeout_ms,
         )  # fmt: skip
@@ -297,7 +309,7 @@ class Connection(Base):
         """
         prepare = partial(
             chains.puts, groups, parents, node=node, tier=tier, request=request, keep_pin=keep_pin, ttl_ms=ttl_ms,
-            priority=priority, recompute_cost=recompute_cost,
+            priority=priority, recompute_cost=recompute_cost, device=self._loop.device,
         )  # fmt: skip
         return self._run_all(prepare(), timeout_ms)
 
@@ -346,7 +358,8 @@ class Connection(Base):
         return self._run_all([calls.get(group, near=near) for group in groups], timeout_ms)
 
     def get_into(self, group: Group, buffer: Any, *, near: str = "", timeout_ms: int = 0) -> GotGroup:
-        """Read a group into a writable buffer or tensor, or a list with one per block. The result's `data` are views of it.
+        """Read a group into a writable buffer or tensor, or a list with one per block. Tensors and arrays may be strided, and
+        a block may be a (K, V) pair. The result's `data` are views of the bytes in host memory, or empty for device tensors.
 
         The data is verified on return. If the call raises, the contents are undefined. The buffer is never written after the call
         ends. Raises ValueError if it is too small or does not match the key's layout.
@@ -368,8 +381,7 @@ class Connection(Base):
         got, is_there = found
         yield got
         if not is_there():
-            refusal = Refusal("StaleCopy", f"{got.route.copy} left the memory of {got.route.node} while the view was open")
-            raise CallFailed(Failed(refusal, definite=True))
+            raise calls.stale_view(got)
 
     def get_into_many(
         self, groups: Iterable[tuple[Group, Any]], *, near: str = "", timeout_ms: int = 0
@@ -393,25 +405,34 @@ class Connection(Base):
     ) -> Writer:  # fmt: skip
         """Start a streaming write. `sizes` is the size in bytes of each block, or one size for all. `timeout_ms` covers the whole
         write."""
-        each = (sizes,) * key.blocks if isinstance(sizes, int) else tuple(sizes)
-        spec = c.Spec(calls.id_of(key), key, each, request=request, checksum=best())
-        begun = self.run(BeginGroup(spec, NodeName(node), tier, request, keep_pin), timeout_ms=timeout_ms).value
-        submit = partial(self._loop.submit, timeout_ms=timeout_ms)
-        return Writer(spec, begun, submit, partial(self._loop.wait, timeout_ms=timeout_ms), keep_pin=keep_pin)
+        op = self._beginning(key, sizes, node, tier, request, keep_pin)
+        return self._writer(op, self.run(op, timeout_ms=timeout_ms), timeout_ms)
 
     # ---- without waiting: the future's `result` is what the call would have given ----------------------------------
 
     def submit_put(self, key: Key, blocks: Sequence[Any], *, timeout_ms: int = 0, **options: Any) -> Future[PutDone]:
         """Non-blocking `put_cache`. Do not modify the buffers until the future is done, even after cancelling it."""
-        return self._loop.watch(self._submit([calls.put(key, blocks, **options)], timeout_ms)[0])
+        return self._loop.watch(self._submit([calls.put(key, blocks, device=self._loop.device, **options)], timeout_ms)[0])
 
     def submit_get(self, group: Group, *, near: str = "", timeout_ms: int = 0) -> Future[GotGroup]:
         """Non-blocking `get_cache`."""
         return self._loop.watch(self._submit([calls.get(group, near=near)], timeout_ms)[0])
 
     def submit_get_into(self, group: Group, buffer: Any, *, near: str = "", timeout_ms: int = 0) -> Future[GotGroup]:
-        """Non-blocking `get_into`. The buffer is valid once the future's `result()` has returned."""
-        return self._loop.watch(self._submit([calls.get_into(group, buffer, near)], timeout_ms)[0])
+        """Non-blocking `get_into`. The future is done only when the buffer is filled, or the call has failed."""
+        request, future = calls.get_into(group, buffer, near), Filling(self._fillers)
+
+        def read() -> GotGroup | None:
+            got = self._nearby.read(request)
+            if got is None:
+                future.follow(self._submit([request], timeout_ms)[0])
+            return got
+
+        if self._loop.shared or self._loop.device is not None:
+            future.attempt(read)
+        else:
+            future.follow(self._submit([request], timeout_ms)[0])
+        return self._loop.watch(future)
 
     def fileno(self) -> int:
         """Return a file descriptor for polling. It becomes readable when a submitted call completes; see `ended`."""

@@ -10,8 +10,9 @@ Network I/O runs in the connection's thread and checksums in worker threads, so 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Generator, Iterable, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Generator, Iterable, Sequence
+from contextlib import asynccontextmanager, suppress
+from contextvars import copy_context
 from functools import partial
 from pathlib import Path
 from types import TracebackType
@@ -19,13 +20,15 @@ from typing import Any, Self, TypeVar
 
 from ..core import answers as a
 from ..core import commands as c
-from ..core.client.calls import Done, GotGroup, Op, PutDone
+from ..core.client.calls import Done, GetGroup, GotGroup, Op, PutDone
 from ..core.ids import NO_COPY, CopyId, HoldId, Key, MovePolicy, NodeName, Tier
 from ..core.requests import NodeStatus
 from ..loops.client import Answer, CallFailed, LoopWire
 from . import CLOSE_MS, Base, Connection, calls, chains, start
 from .advice import COSTS, Advice, Costs, Worker, advise, where
 from .calls import Group, Request
+from .streams import on_callers_streams
+from .writer import WINDOW, Writer
 
 T = TypeVar("T")
 
@@ -69,8 +72,49 @@ async def _to_its_end(work: asyncio.Future[T], give_up: Callable[[], object] = l
 
 
 async def _in_thread(look: Callable[[], T]) -> T:
-    """For what reads or writes the caller's buffers."""
+    """For what reads or writes the caller's buffers. The context carries the caller's CUDA streams."""
+    look = partial(copy_context().run, look)
     return await _to_its_end(asyncio.get_running_loop().run_in_executor(None, look))
+
+
+class AsyncWriter:
+    """The asyncio counterpart of `Writer`: `async with await cache.begin(key, sizes) as writer`."""
+
+    def __init__(self, writer: Writer, cache: AsyncConnection) -> None:
+        self._writer, self._wait = writer, cache._wait
+
+    @property
+    def created(self) -> bool:
+        """Whether this writer creates the group."""
+        return self._writer.created
+
+    @on_callers_streams
+    async def write(self, index: int, block: Any) -> None:
+        """Send one block. Do not modify it until `seal` returns."""
+        await _in_thread(partial(self._writer._send, index, block))
+        await self._drain(WINDOW)
+
+    async def seal(self) -> PutDone:
+        """Finish the write and wait until the group is readable. Raises ValueError if blocks are missing."""
+        op = self._writer._sealing()
+        await self._drain(0)
+        self._writer._over = True
+        done: PutDone = (await self._wait(self._writer._submit(op))).value
+        return done
+
+    async def abort(self) -> None:
+        """Cancel the blocks in flight and abort the write. Does nothing after `seal`."""
+        await _in_thread(self._writer.abort)
+
+    async def _drain(self, left: int) -> None:
+        while len(self._writer._under_way) > left:
+            await self._wait(self._writer._under_way.pop(0))
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.abort()
 
 
 class AsyncConnection(Base):
@@ -142,6 +186,7 @@ class AsyncConnection(Base):
 
     # ---- the six -----------------------------------------------------------------------------------------------
 
+    @on_callers_streams
     async def put_cache(
         self, key: Key, blocks: Sequence[Any], *, node: str = "", tier: Tier = Tier.DRAM, request: str = "",
         sequence: str = "", keep_pin: bool = False, block_ids: Sequence[str] = (), parent: Group | None = None,
@@ -150,7 +195,7 @@ class AsyncConnection(Base):
         request_ = await _in_thread(partial(
             calls.put, key, blocks, node=node, tier=tier, request=request, sequence=sequence, keep_pin=keep_pin,
             block_ids=block_ids, parent=parent, priority=priority, recompute_cost=recompute_cost,
-            ttl_ms=ttl_ms, checksum=checksum,
+            ttl_ms=ttl_ms, checksum=checksum, device=self._loop.device,
         ))  # fmt: skip
         return await self._run(request_, timeout_ms)
 
@@ -184,6 +229,7 @@ class AsyncConnection(Base):
 
     # ---- many at once ------------------------------------------------------------------------------------------
 
+    @on_callers_streams
     async def put_many(
         self, groups: Iterable[tuple[Key, Sequence[Any]]], *, node: str = "", tier: Tier = Tier.DRAM, request: str = "",
         keep_pin: bool = False, ttl_ms: int = 0, priority: int = 0, recompute_cost: int = 0,
@@ -191,7 +237,7 @@ class AsyncConnection(Base):
     ) -> list[PutDone | CallFailed]:  # fmt: skip
         prepare = partial(
             chains.puts, groups, parents, node=node, tier=tier, request=request, keep_pin=keep_pin, ttl_ms=ttl_ms,
-            priority=priority, recompute_cost=recompute_cost,
+            priority=priority, recompute_cost=recompute_cost, device=self._loop.device,
         )  # fmt: skip
         return await self._run_all(await _in_thread(prepare), timeout_ms)
 
@@ -206,12 +252,14 @@ class AsyncConnection(Base):
     async def prefetch(self, groups: Sequence[Group], *, near: str = "", timeout_ms: int = 0) -> int:
         return sum([await self._run(part, timeout_ms) for part in chains.prefetches(groups, near)])
 
+    @on_callers_streams
     async def load_prefix(
         self, chain: Sequence[Group], buffers: Sequence[Any] | None = None, *, timeout_ms: int = 0
     ) -> list[GotGroup]:
         results = await self._run_all(chains.loads(chain, buffers), timeout_ms)
         return chains.loaded_prefix(results)
 
+    @on_callers_streams
     async def store_chain(
         self, chain: Sequence[Key], chunks: Sequence[Sequence[Any]], *, start: int = 0, timeout_ms: int = 0, **options: Any
     ) -> list[PutDone | CallFailed]:
@@ -221,13 +269,30 @@ class AsyncConnection(Base):
     async def get_many(self, groups: Iterable[Group], *, near: str = "", timeout_ms: int = 0) -> list[GotGroup | CallFailed]:
         return await self._run_all([calls.get(group, near=near) for group in groups], timeout_ms)
 
+    @on_callers_streams
     async def get_into(self, group: Group, buffer: Any, *, near: str = "", timeout_ms: int = 0) -> GotGroup:
         return await self._run(calls.get_into(group, buffer, near), timeout_ms)
 
+    @on_callers_streams
     async def get_into_many(
         self, groups: Iterable[tuple[Group, Any]], *, near: str = "", timeout_ms: int = 0
     ) -> list[GotGroup | CallFailed]:
         return await self._run_all([calls.get_into(group, buffer, near) for group, buffer in groups], timeout_ms)
+
+    @asynccontextmanager
+    async def view(self, group: Group, *, near: str = "", timeout_ms: int = 0) -> AsyncIterator[GotGroup]:
+        request = calls.get(group, near=near)
+        found = await _in_thread(partial(self._nearby.view, request.op)) if isinstance(request.op, GetGroup) else None
+        yield await self._run(request, timeout_ms) if found is None else found[0]
+        if found is not None and not found[1]():
+            raise calls.stale_view(found[0])
+
+    async def begin(
+        self, key: Key, sizes: int | Sequence[int], *, node: str = "", tier: Tier = Tier.DRAM, request: str = "",
+        keep_pin: bool = False, timeout_ms: int = 0,
+    ) -> AsyncWriter:  # fmt: skip
+        op = self._beginning(key, sizes, node, tier, request, keep_pin)
+        return AsyncWriter(self._writer(op, await self.run(op, timeout_ms=timeout_ms), timeout_ms), self)
 
     async def pin_many(
         self, groups: Iterable[Group], *, request: str = "", near: str = "", timeout_ms: int = 0

@@ -1,110 +1,188 @@
-"""The bytes of blocks in a caller's own memory: any buffer, array or tensor, taken as it is and never kept."""
+"""Blocks in the caller's memory: buffers, arrays and tensors with any strides, or tuples of them such as (K, V)."""
 
 from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
 from itertools import accumulate, pairwise
+from math import prod
 from typing import Any
 
 from ..core.ids import Layout
 from ..transport.landing import land
 
 Buffer = bytes | bytearray | memoryview
-"""The bytes of one block. Anything else that has a C-contiguous buffer (a numpy array), and a torch tensor, may be given, too."""
+"""The bytes of one block."""
 
 MERE_BYTES = "uint8"
 
 
-def buffers_of(blocks: Sequence[Any], layout: Layout) -> tuple[Buffer, ...]:
-    """Flat views of what was given; nothing is copied, unless it is on a device. Raises ValueError for what is not C-contiguous,
-    and for an array or tensor that is not what `layout` says."""
-    return tuple([block if isinstance(block, bytes | bytearray) else _flat(block, layout, i) for i, block in enumerate(blocks)])
-
-
-def _flat(block: Any, layout: Layout, index: int) -> memoryview:
-    _compare(block, layout, index)
-    if is_tensor(block):
-        return _bytes_of(block.detach().cpu(), index)
-    view = memoryview(block)
-    if not view.c_contiguous:
-        raise ValueError(f"block {index} is not C-contiguous")
-    return view.cast("B")
-
-
-def _compare(block: Any, layout: Layout, index: int, *, is_one: bool = True) -> None:
-    """What has no dtype, or "uint8", is mere bytes, and they fit any layout. `is_one`: it is one block, not all of them."""
-    given = Layout(getattr(block, "dtype", MERE_BYTES), getattr(block, "shape", ()))
-    if given.dtype == MERE_BYTES:
-        return
-    if given.dtype != layout.dtype:
-        raise ValueError(
-            f"block {index} has dtype {given.dtype}, but the key's layout specifies {layout.dtype}: use Layout({given.dtype!r}, "
-            f"{given.shape}) in the key, or pass raw bytes"
-        )
-    if is_one and layout.shape and given.shape != layout.shape:
-        raise ValueError(f"block {index} has shape {given.shape}, but the key's layout specifies {layout.shape}")
-
-
 def is_tensor(block: Any) -> bool:
-    torch = sys.modules.get("torch")  # whoever has a tensor has it
-    return torch is not None and isinstance(block, torch.Tensor)
+    kind = getattr(sys.modules.get("torch"), "Tensor", None)  # without torch loaded there are no tensors
+    return kind is not None and isinstance(block, kind)
 
 
-def _bytes_of(tensor: Any, index: int) -> memoryview:
-    """Those of a tensor on the CPU, in place."""
-    if not tensor.is_contiguous():
-        raise ValueError(f"block {index} is not C-contiguous: call .contiguous() on it")
-    return memoryview(tensor.reshape(-1).view(sys.modules["torch"].uint8).numpy())
+def _tensors() -> Any:
+    from ..backends import tensors
+
+    return tensors
+
+
+class Block:
+    """One of the caller's blocks. Its bytes are those of its `parts` in order, each in C order. `view` is the caller's own
+    memory if it already has that form."""
+
+    def __init__(self, given: Any, index: int) -> None:
+        self.name = f"block {index}"
+        is_tuple = isinstance(given, tuple | list)
+        self.parts: tuple[Any, ...] = tuple(given) if is_tuple else (given,)
+        if is_tuple and len({(is_tensor(part), getattr(part, "dtype", None)) for part in self.parts}) != 1:
+            raise ValueError(f"the parts of {self.name} must be tensors or arrays of one dtype")
+        first = self.parts[0]
+        self.is_torch = is_tensor(first)
+        self.view: memoryview | None = None
+        if self.is_torch:
+            tensors = _tensors()
+            if not all(map(tensors.is_dense, self.parts)):
+                raise ValueError(f"{self.name} is a sparse, nested, quantized or meta tensor: pass a dense one")
+            self.size: int = sum([part.nbytes for part in self.parts])
+            self.view = None if is_tuple else tensors.in_place(first)
+        else:
+            views = list(map(memoryview, self.parts))
+            if views[0].format == "O":
+                raise ValueError(f"{self.name} holds Python objects, not numbers")
+            self.size = sum([view.nbytes for view in views])
+            if not is_tuple and views[0].c_contiguous:
+                self.view = views[0].cast("B") if self.size else memoryview(bytearray())
+        self.dtype = str(getattr(first, "dtype", MERE_BYTES)).removeprefix("torch.")
+        shapes = [tuple(getattr(part, "shape", ())) for part in self.parts]
+        self.shape: tuple[Any, ...] = shapes[0]
+        if is_tuple:
+            self.shape = (len(shapes), *shapes[0]) if len(set(shapes)) == 1 else tuple(shapes)
+
+    def check(self, layout: Layout, *, is_target: bool = False, holds: int = 0) -> None:
+        """Raise ValueError if this contradicts `layout`. `holds` is the number of blocks, if this one buffer takes them all."""
+        shape, wanted = self.shape, layout.shape
+        if self.dtype == MERE_BYTES and not (is_target and layout.dtype == MERE_BYTES and len(shape) > 1):
+            return  # raw bytes fit any layout
+        if self.dtype != layout.dtype:
+            raise ValueError(
+                f"{self.name} has dtype {self.dtype}, but the key's layout specifies {layout.dtype}: use "
+                f"Layout({self.dtype!r}, {shape}) in the key, or pass raw bytes"
+            )
+        if not wanted or shape == wanted or (is_target and len(shape) == 1):
+            return
+        if holds and (shape[-len(wanted) :] == wanted or shape in ((holds, prod(wanted)), (holds * wanted[0], *wanted[1:]))):
+            return
+        raise ValueError(f"{'the buffer' if holds else self.name} has shape {shape}, but the key's layout specifies {wanted}")
+
+    def check_writable(self) -> None:
+        for part in self.parts:
+            if not self.is_torch and memoryview(part).readonly:
+                raise ValueError("the buffer is read-only")
+            if self.view is not None:
+                continue
+            if not hasattr(part, "dtype"):
+                raise ValueError(f"{self.name} is not C-contiguous: only tensors and arrays may be strided or in parts")
+            strides, reach = (part.stride(), 1) if self.is_torch else (part.strides, part.itemsize)
+            for stride, length in sorted(zip(map(abs, strides), part.shape, strict=True)):
+                if length > 1 and stride < reach:
+                    raise ValueError(f"elements of {self.name} may share memory, as in an expanded view: it cannot be filled")
+                reach += stride * (length - 1)
+
+
+def sources(blocks: Sequence[Any], layout: Layout) -> list[Block]:
+    found = [Block(block, index) for index, block in enumerate(blocks)]
+    for block in found:
+        block.check(layout)
+    return found
+
+
+def buffers_of(blocks: Sequence[Any], layout: Layout) -> tuple[Buffer, ...]:
+    """The bytes of each block. Contiguous host memory is not copied. Raises ValueError for a block that contradicts `layout`."""
+    found: list[Any] = list(blocks)
+    staged = {}
+    for index, given in enumerate(found):
+        if isinstance(given, bytes | bytearray):
+            continue
+        block = Block(given, index)
+        block.check(layout)
+        if block.view is not None:
+            found[index] = block.view
+        elif block.is_torch:
+            staged[index] = block.parts
+        else:
+            found[index] = b"".join([memoryview(part).tobytes() for part in block.parts])
+    for index, view in zip(staged, _tensors().download(list(staged.values())) if staged else (), strict=True):
+        found[index] = view
+    return tuple(found)
 
 
 class Target:
-    """Where what is read goes: one buffer for all blocks, one after the other; or a list with one for each, of its very size."""
+    """The destination of a read: one buffer for all blocks, or a list with one per block. Strided and device memory is written
+    from staging memory, after verification. Create it in the caller's thread."""
 
-    def __init__(self, given: Any, layout: Layout | None) -> None:
-        """Raises ValueError for what can't be written, or is not what `layout` says, if that is known."""
-        self._is_list = isinstance(given, list | tuple)
-        self._late: list[tuple[Any, Any]] = []
-        """Tensors on a device, and what stands for them until the bytes are verified."""
-        self._views = [self._view(each, layout, index) for index, each in enumerate(given if self._is_list else [given])]
-
-    def _view(self, given: Any, layout: Layout | None, index: int) -> memoryview:
-        if layout is not None:
-            _compare(given, layout, index, is_one=self._is_list)
-        if is_tensor(given):
-            given = given.detach()
-            here = given if given.device.type == "cpu" else given.cpu()
-            if here is not given:
-                self._late.append((given, here))
-            return _bytes_of(here, index)
-        view = memoryview(given).cast("B")
-        if view.readonly:
-            raise ValueError("the buffer is read-only")
-        return view
+    def __init__(self, given: Any, layout: Layout | None, blocks: int = 1) -> None:
+        """Raises ValueError for a buffer that cannot be written or that contradicts `layout`."""
+        self.is_list = isinstance(given, list | tuple)
+        self.blocks = [Block(each, index) for index, each in enumerate(given if self.is_list else [given])]
+        self._has_shape = layout is not None and bool(layout.shape)
+        for block in self.blocks:
+            if layout is not None:
+                block.check(layout, is_target=True, holds=0 if self.is_list else blocks)
+            block.check_writable()
+        self._late = [block for block in self.blocks if block.is_torch and block.view is None]
+        late = [part for block in self._late for part in block.parts]
+        self.streams: Any = _tensors().Streams(late) if late else None
+        self.is_on_device = not all(part.is_cpu for part in late)
+        self._staged: dict[Block, Any] = {}
 
     def why_not(self, sizes: Sequence[int]) -> str:
-        """Why blocks of these sizes can't go there, or ""."""
-        if self._is_list:
-            if len(sizes) != len(self._views):
-                return f"the group has {len(sizes)} blocks, but {len(self._views)} buffers were given"
-            for index, (size, view) in enumerate(zip(sizes, self._views, strict=True)):
-                if size != len(view):
-                    return f"block {index} has {size} bytes, but its buffer has {len(view)}"
+        """Why blocks of these sizes do not fit, or ""."""
+        if self.is_list:
+            if len(sizes) != len(self.blocks):
+                return f"the group has {len(sizes)} blocks, but {len(self.blocks)} buffers were given"
+            for size, block in zip(sizes, self.blocks, strict=True):
+                if size != block.size:
+                    return f"{block.name} has {size} bytes, but its buffer has {block.size}"
             return ""
-        total, room_bytes = sum(sizes), len(self._views[0])
-        return "" if total <= room_bytes else f"the group has {total} bytes, but the buffer has {room_bytes}"
+        total, (whole,) = sum(sizes), self.blocks
+        is_contiguous = whole.view is not None or (whole.is_torch and whole.parts[0].is_contiguous())
+        may_be_larger = is_contiguous and (self._has_shape or len(whole.shape) < 2 or whole.dtype == MERE_BYTES)
+        if total == whole.size or (total < whole.size and may_be_larger):
+            return ""
+        return f"the group has {total} bytes, but the buffer has {whole.size}"
 
     def land(self, blocks: Sequence[Sequence[Buffer]]) -> tuple[memoryview, ...]:
-        """Copy blocks, each given in pieces: views of them there."""
-        if self._is_list:
-            for pieces, view in zip(blocks, self._views, strict=True):
+        """Copy blocks, each given in pieces, to the target or its staging memory. Returns views of the copies."""
+        sizes = [sum(map(len, pieces)) for pieces in blocks]
+        if self._late:
+            wanted = [block.size for block in self._late] if self.is_list else [sum(sizes)]
+            self._staged = dict(zip(self._late, _tensors().stage(self.streams, wanted), strict=True))
+        views = list(map(self._room, self.blocks))
+        if self.is_list:
+            for pieces, view in zip(blocks, views, strict=True):
                 land(pieces, view)
-            return tuple(self._views)
-        land([piece for pieces in blocks for piece in pieces], self._views[0])
-        ends = accumulate([sum([len(piece) for piece in pieces]) for pieces in blocks], initial=0)
-        return tuple([self._views[0][start:end] for start, end in pairwise(ends)])
+            return tuple(views)
+        land([piece for pieces in blocks for piece in pieces], views[0])
+        return tuple([views[0][start:end] for start, end in pairwise(accumulate(sizes, initial=0))])
+
+    def _room(self, block: Block) -> memoryview:
+        if block.view is not None:
+            return block.view
+        if block.is_torch:
+            return memoryview(self._staged[block].numpy())
+        return memoryview(self._staged.setdefault(block, bytearray(block.size)))
 
     def finish(self) -> None:
-        """The bytes are verified."""
-        for there, here in self._late:
-            there.copy_(here)
+        """Copy the verified staging memory to the caller's, and wait until it has arrived."""
+        staged, self._staged = self._staged, {}
+        if self._late:
+            sources = [staged.pop(block) for block in self._late]
+            with self.streams.copying():
+                _tensors().scatter(sources, [block.parts for block in self._late])
+        for block, data in staged.items():
+            at = 0
+            for array in block.parts:
+                array[...] = sys.modules["numpy"].ndarray(array.shape, array.dtype, data, at)
+                at += array.nbytes

@@ -8,7 +8,7 @@ from typing import Any, Generic, TypeVar
 
 from attrs import define
 
-from ..backends.checksums import best, checksums
+from ..backends.checksums import checksums
 from ..core import answers as a
 from ..core import commands as c
 from ..core.client.calls import Ask, AskNode, Do, Failed, GetGroup, GotGroup, Op, PutDone, PutGroup, ReadRoute
@@ -16,7 +16,8 @@ from ..core.errors import Refusal
 from ..core.evolve import evolve
 from ..core.ids import NO_COPY, CopyId, GroupId, HoldId, Key, MovePolicy, NodeName, Peer, SessionId, Tier, group_id
 from ..core.requests import NodeStat, NodeStatus
-from .buffers import Target, buffers_of
+from .buffers import Target
+from .device import LocalDevice, choose_checksum, payload
 from .loop import CallFailed
 
 T = TypeVar("T")
@@ -71,20 +72,20 @@ def ask(query: c.Query, kind: type[T]) -> Request[T]:
 def put(
     key: Key, blocks: Sequence[Any], *, node: str = "", tier: Tier = Tier.DRAM, request: str = "", sequence: str = "",
     keep_pin: bool = False, block_ids: Sequence[str] = (), parent: Group | None = None, priority: int = 0,
-    recompute_cost: int = 0, ttl_ms: int = 0, checksum: str = "",
+    recompute_cost: int = 0, ttl_ms: int = 0, checksum: str = "", device: LocalDevice | None = None,
 ) -> Request[PutDone]:  # fmt: skip
     if not isinstance(key, Key):
         raise TypeError(f"a put requires a `pinfold.Key`, got {key!r}")
-    checksum = checksum or best()
-    data = buffers_of(blocks, key.layout)
+    group = group_id(key)
+    checksum = checksum or choose_checksum(device, group, tier)
+    data, sums = payload(device, blocks, key.layout, checksum)
     if len(data) != key.blocks:
         raise ValueError(f"the key specifies {key.blocks} blocks, but {len(data)} were given")
     sizes = tuple(len(buffer) for buffer in data)
     spec = c.Spec(
-        group_id(key), key, sizes, tuple(block_ids), request, sequence,
+        group, key, sizes, tuple(block_ids), request, sequence,
         None if parent is None else id_of(parent), priority, recompute_cost, ttl_ms, checksum,
     )  # fmt: skip
-    sums = checksums(checksum, data)
     return Request(PutGroup(spec, sums, data, NodeName(node), tier, request, keep_pin), _as(PutDone))
 
 
@@ -101,7 +102,7 @@ def get(
 
 def get_into(group: Group, buffer: Any, near: str) -> Request[GotGroup]:
     """As `get`; the verified blocks are copied into `buffer` (`Target`), and `data` are views of it."""
-    target = Target(buffer, group.layout if isinstance(group, Key) else None)
+    target = Target(buffer, group.layout, group.blocks) if isinstance(group, Key) else Target(buffer, None)
     request = get(group, near=near)
 
     def finish(value: Any) -> GotGroup:
@@ -111,7 +112,7 @@ def get_into(group: Group, buffer: Any, near: str) -> Request[GotGroup]:
             raise ValueError(why)
         landed = target.land([[block] for block in data])
         target.finish()
-        return evolve(got, data=landed)
+        return evolve(got, data=() if target.is_on_device else landed)
 
     return Request(request.op, finish, heavy=True, target=target)
 
@@ -121,6 +122,11 @@ def read(route: a.Route, blocks: Sequence[int]) -> Request[GotGroup]:
     if not isinstance(route, a.Route):
         raise TypeError(f"expected the `route` of a pin result, got {route!r}")
     return Request(ReadRoute(route, tuple(map(index, blocks))), verified, heavy=True)
+
+
+def stale_view(got: GotGroup) -> CallFailed:
+    refusal = Refusal("StaleCopy", f"{got.route.copy} left the memory of {got.route.node} while the view was open")
+    return CallFailed(Failed(refusal, definite=True))
 
 
 def verified(value: Any) -> GotGroup:

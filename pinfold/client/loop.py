@@ -20,6 +20,7 @@ from ..loops.client import CallFailed as CallFailed
 from ..loops.client import ConnectionEnded as ConnectionEnded
 from ..metrics.traces import tracer
 from ..transport.base import MisuseError, Shared, WireClosed
+from .device import LocalDevice
 
 GRACE_MS: Final = 5_000
 """How long after its deadline an answer may still come before the loop is said to have died."""
@@ -62,6 +63,11 @@ class Loop(ClientLoop):
     def shared(self) -> Shared:
         """Memory of nodes on this machine that may be read here and now. A forked child has none."""
         return getattr(self._wire, "shared", None) or NOTHING
+
+    @property
+    def device(self) -> LocalDevice | None:
+        """The HBM tier in this process, if there is one."""
+        return getattr(self._wire, "device", None)
 
     def watch(self, answer: Answer) -> Answer:
         """`take_ended` will have it: nobody else waits for it."""
@@ -150,6 +156,7 @@ def _after_fork_in_child() -> None:
     for loop in _loops:
         wire: Any = loop._wire
         wire.shared = NOTHING
+        wire.device = None
 
 
 os.register_at_fork(after_in_child=_after_fork_in_child)

@@ -40,10 +40,32 @@ class Nearby:
         """What a request to read a group brings; None: ask for it as usual. Then its `target` may have been written to."""
         if type(request.op) is not GetGroup:
             return None
+        if request.target is not None and (got := self._from_device(request.op, request.target)) is not None:
+            return cast(T, got)
         found = self._read(request.op, partial(_copied, request.target))
         if found is not None and request.target is not None:
             request.target.finish()
+            if request.target.is_on_device:
+                found[0].data = ()  # results must not keep pinned memory
         return cast(T | None, found and found[0])
+
+    def _from_device(self, op: GetGroup, target: Target) -> GotGroup | None:
+        """Read device to device, from an HBM tier in this process."""
+        device = self._loop.device
+        if device is None or not target.is_on_device or self._loop.config.calls_per_s:
+            return None
+        held = device.tier.newest(op.group)
+        if held is None or not all(block.is_torch for block in target.blocks):
+            return None
+        copy, spec = held.instance.copy, held.spec
+        if target.why_not(spec.sizes) or not routes.is_news(self._loop.machine.state, op.group, copy):
+            return None
+        if not device.tier.read_into(held, [block.parts for block in target.blocks], target.streams):
+            return None
+        self._loop.note_read(device.address, copy)
+        route = Route(op.group, copy, device.node, device.address, Tier.HBM, 0, held.sealed, len(spec.sizes), spec.size_bytes)
+        sums = tuple(cast(list[int], held.checksums))
+        return GotGroup(op.group, route, tuple(range(len(sums))), spec.checksum, sums, Tier.HBM, None)
 
     def view(self, op: GetGroup) -> tuple[GotGroup, Callable[[], bool]] | None:
         """The group where it lies, verified, and whether it still does."""

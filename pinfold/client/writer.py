@@ -8,7 +8,6 @@ from contextlib import suppress
 from types import TracebackType
 from typing import Any, Final, Self
 
-from ..backends.checksums import checksum
 from ..core import answers as a
 from ..core.client.calls import AskNode, Do, Done, Op, PutDone, PutGroup, WriteBlocks
 from ..core.client.holds import holds_in
@@ -16,7 +15,7 @@ from ..core.commands import Spec, Unpin
 from ..core.requests import AbortWrite
 from ..loops.client import Answer, CallFailed, ConnectionEnded
 from . import calls
-from .buffers import buffers_of
+from .device import LocalDevice, payload
 
 WINDOW: Final = 64
 """Maximum blocks in flight. Beyond it, `write` waits for the oldest."""
@@ -36,8 +35,10 @@ class Writer:
     """
 
     def __init__(
-        self, spec: Spec, begun: Any, submit: Callable[[Op], Answer], wait: Callable[[Answer], Any], *, keep_pin: bool
-    ) -> None:
+        self, spec: Spec, begun: Any, submit: Callable[[Op], Answer], wait: Callable[[Answer], Any], *, keep_pin: bool,
+        device: LocalDevice | None = None,
+    ) -> None:  # fmt: skip
+        self._device = device
         self.spec = spec
         self._begun: a.Created | a.Joined | a.Exists = begun
         self._submit = submit
@@ -54,29 +55,35 @@ class Writer:
 
     def write(self, index: int, block: Any) -> None:
         """Send one block. Do not modify it until `seal` returns. Raises the error of an earlier block that failed."""
-        (data,) = buffers_of([block], self.spec.key.layout)
+        self._send(index, block)
+        while len(self._under_way) > WINDOW:
+            self._wait(self._under_way.pop(0))
+
+    def _send(self, index: int, block: Any) -> None:
+        (data,), (checksum,) = payload(self._device, [block], self.spec.key.layout, self.spec.checksum)
         if not 0 <= index < len(self.spec.sizes) or len(data) != self.spec.sizes[index]:
             raise ValueError(f"the group has no block {index} of {len(data)} bytes")
-        self._sums[index] = checksum(self.spec.checksum)(data)
+        self._sums[index] = checksum
         if isinstance(self._begun, a.Created):
             op = WriteBlocks(self._begun, (index,), (self._sums[index],), (data,))
             self._under_way.append(self._submit(op))
-            while len(self._under_way) > WINDOW:
-                self._wait(self._under_way.pop(0))
 
     def seal(self) -> PutDone:
         """Finish the write and wait until the group is readable. Raises ValueError if blocks are missing."""
-        missing = [index for index in range(len(self.spec.sizes)) if index not in self._sums]
-        if missing:
-            raise ValueError(f"{len(missing)} blocks were not written, the first is {missing[0]}")
+        op = self._sealing()
         while self._under_way:
             self._wait(self._under_way.pop(0))
-        sums = tuple([self._sums[index] for index in range(len(self.spec.sizes))])
         self._over = True
-        op = PutGroup(self.spec, sums, keep_pin=self._keep_pin, begun=self._begun)
         done: Done = self._wait(self._submit(op))
         result: PutDone = done.value
         return result
+
+    def _sealing(self) -> PutGroup:
+        missing = [index for index in range(len(self.spec.sizes)) if index not in self._sums]
+        if missing:
+            raise ValueError(f"{len(missing)} blocks were not written, the first is {missing[0]}")
+        sums = tuple([self._sums[index] for index in range(len(self.spec.sizes))])
+        return PutGroup(self.spec, sums, keep_pin=self._keep_pin, begun=self._begun)
 
     def abort(self) -> None:
         """Cancel the blocks in flight and abort the write. Does nothing after `seal`."""

@@ -2,3 +2,7 @@
 
 Each engine imports its own adapter through its configuration. `chunks`, `identity` and `inventory` depend on no engine.
 """
+
+from ..platforms import require_linux
+
+require_linux(__name__)

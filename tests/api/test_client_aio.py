@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from pinfold import LocalCache
 from pinfold.client import Connection, loop
 from pinfold.client.aio import AsyncConnection, Connecting, connect_async
 from pinfold.client.buffers import Target
@@ -139,12 +140,30 @@ def test_what_a_cancelled_task_s_work_fails_with_is_nobody_s_and_is_not_told() -
     assert told == []
 
 
+def test_streaming_write_and_view():
+    async def main(cache):
+        async with await cache.begin(KEY, list(map(len, BLOCKS))) as writer:
+            with pytest.raises(ValueError, match="were not written"):
+                await writer.seal()
+        await cache.await_gone(KEY)
+        async with await cache.begin(KEY, list(map(len, BLOCKS))) as writer:
+            assert writer.created, "the unsealed write was aborted"
+            await asyncio.gather(*[writer.write(index, block) for index, block in enumerate(BLOCKS)])
+            assert (await writer.seal()).created
+        async with cache.view(KEY) as got:
+            assert list(map(bytes, got.data)) == list(BLOCKS)
+            await cache.evict_cache(KEY)
+            await cache.await_gone(KEY)
+
+    with LocalCache("8MiB") as local, pytest.raises(CallFailed, match="while the view was open"):
+        asyncio.run(main(AsyncConnection(local._loop)))
+
+
 def test_both_connections_have_the_same_calls() -> None:
     def names(kind: type) -> set[str]:
         return {name for name in vars(kind) if not name.startswith("_")}
 
-    threads_only = {"fileno", "ended", "submit_put", "submit_get", "submit_get_into", "begin"}  # asyncio has tasks for that
-    threads_only |= {"view"}  # a look is for a moment: nothing may be awaited in it
+    threads_only = {"fileno", "ended", "submit_put", "submit_get", "submit_get_into"}  # asyncio has tasks for that
     assert names(Connection) == names(AsyncConnection) | threads_only
 
 

@@ -75,13 +75,12 @@ def test_put_then_get_gives_the_same_bytes(world: World) -> None:
     assert world.cache.get_cache(group_id(KEY), blocks=(1,)).data == (BLOCKS[1],)
 
 
-def test_any_contiguous_buffer_is_a_block(world: World) -> None:
+def test_any_buffer_is_a_block(world: World) -> None:
     numpy = pytest.importorskip("numpy")
     world.cache.put_cache(KEY, [numpy.arange(8, dtype="u1").reshape(2, 4), array("I", [7, 8])])
     got = world.cache.get_cache(KEY).data
     assert [bytes(block) for block in got] == [bytes(range(8)), array("I", [7, 8]).tobytes()]
-    with pytest.raises(ValueError, match="contiguous"):
-        world.cache.put_cache(KEY, [numpy.arange(8, dtype="u1")[::2], b"x"])
+    assert not world.cache.put_cache(KEY, [numpy.arange(8, dtype="u1").repeat(2)[::2], got[1]]).created
 
 
 def test_an_array_has_the_type_that_the_key_names(world: World) -> None:

@@ -93,6 +93,8 @@ def test_a_device_that_is_slow_sees_nothing_that_its_caller_writes_later(monkeyp
     go, seen = Event(), list[bytes]()
 
     class Slow(MemoryTier):
+        is_lost = False
+
         def __init__(self, slots: int, device: str) -> None:
             super().__init__(capacity_bytes=slots * SLOT_BYTES)
 

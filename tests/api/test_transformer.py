@@ -91,7 +91,6 @@ def test_a_tensor_that_is_not_what_the_key_says_is_refused(toy: Toy) -> None:
         for wrong, sentence in (
             ([each.half() for each in kept], "has dtype float16, but the key's layout specifies float32"),
             ([each.reshape(2, HEADS, DIM, -1) for each in kept], "has shape"),
-            ([each.transpose(0, 1).contiguous().transpose(0, 1) for each in kept], "is not C-contiguous"),
         ):
             with pytest.raises(ValueError, match=sentence):
                 cache.put_cache(KEY, wrong)
@@ -100,7 +99,7 @@ def test_a_tensor_that_is_not_what_the_key_says_is_refused(toy: Toy) -> None:
             cache.get_into(KEY, [torch.empty(LAYOUT.shape, dtype=torch.float64)] * LAYERS)
         with pytest.raises(ValueError, match="its buffer has 10"):
             cache.get_into(KEY, [bytearray(10)] * LAYERS)
-        with pytest.raises(ValueError, match=f"has {LAYERS} blocks, 1 buffers"):
+        with pytest.raises(ValueError, match=f"has {LAYERS} blocks, but 1 buffers"):
             cache.get_into(KEY, [bytearray(10)])
         with pytest.raises(ValueError, match="has dtype float64"):
             cache.get_into(KEY, torch.empty((LAYERS, *LAYOUT.shape), dtype=torch.float64))

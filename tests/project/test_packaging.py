@@ -166,6 +166,6 @@ def test_each_extra_is_in_all_but_for_the_peers_and_in_the_readme() -> None:
         return {name}.union(*map(reach, inner))
 
     # Clients of other stores are for `make bench` alone, the site's tools for `make docs`, and a torch for CUDA has gigabytes.
-    assert reach("all") == set(extras) - {"bench", "docs", "torch"}
+    assert reach("all") == set(extras) - {"bench", "docs", "torch", "transformers"}
     rows = set(re.findall(r"^\| `(\w+)` \|", (ROOT / "docs" / "install.md").read_text(), re.MULTILINE))
     assert rows == set(extras) - {"all"}

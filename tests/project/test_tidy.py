@@ -55,6 +55,7 @@ HEAVY: dict[str, set[str]] = {
     "sglang": {"pinfold"},
     "textual": {"pinfold"},
     "torch": {"backends", "pinfold"},  # there with SGLang, which brings it
+    "transformers": {"pinfold"},
     "vllm": {"pinfold"},
     "xxhash": {"backends"},
     "zmq": {"transport"},
@@ -65,7 +66,10 @@ LIGHT = {"attr", "attrs"}
 
 # A library whose one module is a family: click is the grammar of the command line, and the command line is many commands.
 # What is not in that folder stays free of it.
-FAMILIES = {"vllm": "pinfold/engines/vllm/", "click": "pinfold/cli/"}
+FAMILIES = {
+    "vllm": "pinfold/engines/vllm/", "click": "pinfold/cli/", "numpy": ("backends/dram.py", "backends/checksums.py"),
+    "torch": ("backends/hbm.py", "backends/tensors.py", "pinfold/engines/"),
+}  # fmt: skip
 
 # A distribution whose import name is another one.
 IMPORT_NAMES = {"pyzmq": "zmq", "prometheus-client": "prometheus_client", "opentelemetry-api": "opentelemetry"}
@@ -87,6 +91,7 @@ LARGE: dict[str, str] = {
     "loops/directory.py": "one turn, and the ways in which a term ends",
     "pinfold/processes/cluster.py": "one cluster of processes, from its files to its end",
     "pinfold/client/__init__.py": "all calls of a connection, each of a few lines",
+    "pinfold/client/aio.py": "the same calls for asyncio",
     "pinfold/testing/stores.py": "one kit, one class to subclass",
     "pinfold/testing/tiers.py": "one kit, and its second half for tiers that outlive their process",
     "pinfold/testing/bad_stores.py": "a list of small classes, each with one flaw",

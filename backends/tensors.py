@@ -1,0 +1,107 @@
+"""Copies between a caller's torch tensors and flat bytes, ordered on the caller's CUDA streams.
+
+Current stream, current device and inference mode are per-thread state. `Streams` carries the streams to whichever thread copies.
+Copies always run in inference mode, which may write to both normal and inference tensors.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from contextvars import ContextVar
+from typing import Any, Final
+
+import torch
+
+_cuda: Any = torch.cuda  # untyped
+
+CALLER: Final[ContextVar[Streams | None]] = ContextVar("pinfold_streams", default=None)
+"""The streams that were current when an asyncio method was called."""
+
+
+class Streams:
+    """The caller's current stream on each CUDA device that holds one of `tensors`."""
+
+    def __init__(self, tensors: Iterable[Any]) -> None:
+        caller = CALLER.get()
+        known = caller.by_device if caller is not None else {}
+        self.by_device: dict[Any, Any] = {}
+        for device in {tensor.device for tensor in tensors if tensor.is_cuda}:
+            with suppress(AssertionError):  # a tensor subclass can claim a device in a build without CUDA
+                self.by_device[device] = known[device] if device in known else _cuda.current_stream(device)
+
+    @contextmanager
+    def copying(self) -> Iterator[None]:
+        """Make the streams current, and wait for them on exit."""
+        with torch.inference_mode(), ExitStack() as stack:
+            for stream in self.by_device.values():
+                stack.enter_context(_cuda.stream(stream))
+                stack.callback(stream.synchronize)
+            yield
+
+    def staging(self, size: int) -> Any:
+        """Host memory for the copies. For CUDA it is pinned, and torch's host allocator recycles it."""
+        return torch.empty(size, dtype=torch.uint8, device="cpu", pin_memory=bool(self.by_device) and _cuda.is_available())
+
+
+def is_dense(tensor: Any) -> bool:
+    return tensor.layout is torch.strided and not (tensor.is_meta or tensor.is_quantized or tensor.is_nested)
+
+
+def in_place(tensor: Any) -> memoryview | None:
+    """The tensor's own bytes, if they are its values in C order in host memory."""
+    if not tensor.is_cpu or not tensor.is_contiguous() or tensor.is_conj() or tensor.is_neg():
+        return None
+    return memoryview(_flat(tensor).numpy())
+
+
+def _flat(tensor: Any) -> Any:
+    return tensor.detach().as_strided((tensor.numel(),), (1,)).view(torch.uint8)
+
+
+def _shaped(flat: Any, like: Any) -> Any:
+    return flat.view(like.dtype).view(like.shape)
+
+
+def pack(flat: Any, tensor: Any) -> None:
+    """Start copying `tensor` into the byte tensor `flat`, in C order."""
+    _shaped(flat, tensor).copy_(tensor, non_blocking=tensor.is_cuda)
+
+
+def unpack(flat: Any, tensor: Any) -> None:
+    """Start copying the byte tensor `flat` into `tensor`. A larger tensor must be contiguous, and keeps its tail."""
+    if flat.nbytes < tensor.nbytes:
+        tensor = _flat(tensor)[: flat.nbytes]
+    tensor.copy_(_shaped(flat, tensor), non_blocking=tensor.is_cuda)
+
+
+def split(flat: Any, parts: Sequence[Any]) -> Iterator[tuple[Any, Any]]:
+    """Each part with its consecutive range of `flat`."""
+    at = 0
+    for part in parts:
+        yield flat[at : at + part.nbytes], part
+        at += part.nbytes
+
+
+def stage(streams: Streams, sizes: Sequence[int]) -> list[Any]:
+    """One staging allocation, cut into byte tensors that are aligned for any dtype."""
+    padded = [-(-size // 16) * 16 for size in sizes]
+    return [room[:size] for room, size in zip(streams.staging(sum(padded)).split(padded), sizes, strict=True)]
+
+
+def download(blocks: Sequence[Sequence[Any]]) -> list[memoryview]:
+    """A contiguous host copy of each block, which is given as its parts. Waits once for all copies."""
+    streams = Streams(part for parts in blocks for part in parts)
+    with streams.copying():
+        staged = stage(streams, [sum(part.nbytes for part in parts) for parts in blocks])
+        for flat, parts in zip(staged, blocks, strict=True):
+            for room, part in split(flat, parts):
+                pack(room, part)
+    return [memoryview(flat.numpy()) for flat in staged]
+
+
+def scatter(sources: Iterable[Any], blocks: Iterable[Sequence[Any]]) -> None:
+    """Start copying each byte tensor into the parts of its block."""
+    for flat, parts in zip(sources, blocks, strict=True):
+        for room, part in split(flat, parts):
+            unpack(room, part)

@@ -1,0 +1,46 @@
+"""The device-to-device path between a caller's tensors and an HBM tier in the same process."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any
+
+from attrs import define
+
+from ..backends.checksums import ON_DEVICE, best, checksums
+from ..core.ids import GroupId, Layout, NodeName, Peer, Tier
+from .buffers import buffers_of, sources
+
+if TYPE_CHECKING:
+    from ..backends.hbm import HbmTier
+
+
+@define
+class LocalDevice:
+    """An HBM tier and its node. `checksum_of` gives the algorithm of a stored group, or ""."""
+
+    tier: HbmTier
+    node: NodeName
+    address: Peer
+    checksum_of: Callable[[GroupId], str]
+
+
+def choose_checksum(device: LocalDevice | None, group: GroupId, tier: Tier) -> str:
+    """A stored group keeps its algorithm, so that putting the same bytes again succeeds whichever tier is named."""
+    if device is None:
+        return best()
+    return device.checksum_of(group) or (ON_DEVICE if tier is Tier.HBM else best())
+
+
+def payload(
+    device: LocalDevice | None, blocks: Sequence[Any], layout: Layout, checksum: str
+) -> tuple[tuple[Any, ...], tuple[int, ...]]:
+    """The data and checksums of a write. Tensors stay on the tier's device if it can compute `checksum`."""
+    if device is not None and checksum == ON_DEVICE:
+        blocks = list(blocks)
+        given = sources(blocks, layout)
+        if given and all(block.is_torch for block in given):
+            if (found := device.tier.snapshot([block.parts for block in given])) is not None:
+                return found
+    data = buffers_of(blocks, layout)
+    return data, checksums(checksum, data)

@@ -1,0 +1,18 @@
+"""The platform check. Only `pinfold.core` is portable; the rest uses epoll, eventfd, memfd and file locks."""
+
+import sys
+from importlib.util import find_spec
+from typing import Final
+
+IS_LINUX: Final = sys.platform.startswith("linux") and find_spec("fcntl") is not None
+
+
+class NeedsLinux(ImportError):
+    """The feature is not available on this operating system."""
+
+    exit_code = 2
+
+
+def require_linux(feature: str) -> None:
+    if not IS_LINUX:
+        raise NeedsLinux(f"{feature} needs Linux: use a container, a virtual machine or WSL 2")
