@@ -1,0 +1,63 @@
+"""A fingerprint of a torch model as it is in memory, where fine-tuning and adapters make it differ from its checkpoint."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from hashlib import sha256
+from typing import Any, Final
+
+import torch
+
+from ..backends.tensors import Streams, is_dense
+from .identity import Unidentified, digest
+
+SAMPLES: Final = 16
+"""Values per tensor that are compared on each call. Writes through `.data` bypass torch's version counter."""
+SWITCHES: Final = frozenset({"_active_adapter", "_disable_adapters", "merged_adapters", "scaling"})
+"""Module attributes with which PEFT changes the output without changing a tensor."""
+
+
+class LiveWeights:
+    """Hashes every parameter and buffer once, and again when its address, version or sampled values change."""
+
+    def __init__(self, model: Any) -> None:
+        self._model = model
+        self._hashes: dict[tuple[Any, ...], str] = {}
+
+    def fingerprint(self) -> str:
+        """Raises `Unidentified` if the model's output depends on more than its weights."""
+        tensors, modules = {}, []
+        for name, module in self._model.named_modules(remove_duplicate=False):
+            state = vars(module)
+            for hook in (*module._forward_hooks.values(), *module._forward_pre_hooks.values()):
+                if not getattr(hook, "__module__", "").startswith("transformers."):
+                    raise Unidentified("the model has forward hooks")
+            if module.training and (hasattr(module, "config") or state.get("p")):
+                raise Unidentified("the model is in training mode; call model.eval()")
+            modules.append((type(module).__name__, {switch: state[switch] for switch in SWITCHES if switch in state}))
+            for field, tensor in (*module._parameters.items(), *module._buffers.items()):
+                if tensor is not None:
+                    tensors[f"{name}.{field}"] = tensor
+        if not all(type(each) in (torch.Tensor, torch.nn.Parameter) and is_dense(each) for each in tensors.values()):
+            raise Unidentified("the weights are offloaded, sharded or quantized")
+        stamps = {name: _stamp(tensor) for name, tensor in tensors.items()}
+        known = self._hashes
+        if changed := {stamp: tensors[name] for name, stamp in stamps.items() if stamp not in known}:
+            for stream in Streams(changed.values()).by_device.values():
+                stream.synchronize()
+            with ThreadPoolExecutor(4) as threads:
+                known = known | dict(zip(changed, threads.map(_hash, changed.values()), strict=True))
+        self._hashes = {stamp: known[stamp] for stamp in stamps.values()}
+        return digest([modules, {name: known[stamp] for name, stamp in stamps.items()}])
+
+
+def _stamp(tensor: Any) -> tuple[Any, ...]:
+    sample = tensor.detach().reshape(-1)[:: tensor.numel() // SAMPLES | 1]
+    version = 0 if tensor.is_inference() else tensor._version
+    return id(tensor), tensor.data_ptr(), version, tensor.dtype, tensor.shape, tuple(sample.tolist())
+
+
+def _hash(tensor: Any) -> str:
+    found = sha256(f"{tensor.dtype} {tuple(tensor.shape)}".encode())
+    found.update(tensor.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy())
+    return found.hexdigest()
