@@ -1,7 +1,7 @@
 """A client in a world: it follows a script, sends real commands under rising numbers, and keeps what it has heard.
 
-It does not model the client machine, only what the other two machines can see of a client. What it learns and believes is in
-`hearing.py`.
+It models only what the other two machines can see of a client. What it learns and believes is in `hearing.py`. `caller.py` runs
+the real client machine instead.
 """
 
 from __future__ import annotations
@@ -86,11 +86,15 @@ class ActorSite:
     moves: tuple[tuple[int, CopyId], ...] = ()
     holds: tuple[Held, ...] = ()
     touched: tuple[Touched, ...] = ()
+    caller: Any = None
+    """The `Caller` of a script of calls."""
 
     @property
     def key(self) -> Key:
         if not self.alive:
             return (self.at, "dead")
+        if self.caller is not None:
+            return (self.at, self.line, self.caller.key)
         request = self.request
         return (
             self.at, self.ended, self.line, self.next_sequence,
@@ -268,6 +272,7 @@ def _request(cast: Cast, site: ActorSite, one: Instruction, label: tuple[str, ..
 
 COMMANDS: Final = ("create", "pin", "unpin", "ref", "unref", "move", "cancel", "replicate", "drop", "evict", "release", "drain")
 REQUESTS: Final = ("write", "guard", "let", "read")
+CALLS: Final = ("put", "get", "pin", "unpin")
 ENDS: Final = ("close", "die")
 BARE: Final = ("release", *ENDS)
 
@@ -281,6 +286,7 @@ class Instruction:
     place: str = ""
     flag: str = ""
     is_async: bool = False
+    is_call: bool = False
 
 
 Script = tuple[tuple[Instruction, ...], ...]
@@ -290,6 +296,8 @@ Script = tuple[tuple[Instruction, ...], ...]
 def parse_script(world: str, lines: Sequence[str], groups: Sequence[str], places: Sequence[str]) -> Script:
     """Raises `WorldFileError`."""
     script = tuple(tuple(_instruction(world, part, groups, places) for part in line.split("|")) for line in lines)
+    if len({one.is_call for line in script for one in line}) > 1:
+        raise WorldFileError(f"world {world}: a script cannot mix `call` lines with other instructions")
     if not script or any(one.verb not in ENDS for one in script[-1]):
         script = (*script, (Instruction("die"),))
     return script
@@ -298,9 +306,10 @@ def parse_script(world: str, lines: Sequence[str], groups: Sequence[str], places
 def _instruction(world: str, text: str, groups: Sequence[str], places: Sequence[str]) -> Instruction:
     words = text.split()
     is_async = bool(words) and words[0] == "async"
-    words = words[is_async:]
+    is_call = words[is_async : is_async + 1] == ["call"]
+    words = words[is_async + is_call :]
     verb = words[0] if words else ""
-    if verb not in (*COMMANDS, *REQUESTS, *ENDS, "prefetch"):
+    if verb not in (CALLS if is_call else (*COMMANDS, *REQUESTS, *ENDS, "prefetch")):
         raise WorldFileError(f"world {world}: unknown instruction {text!r}")
     group = place = flag = ""
     for word in words[1:]:
@@ -314,4 +323,4 @@ def _instruction(world: str, text: str, groups: Sequence[str], places: Sequence[
             raise WorldFileError(f"world {world}: unknown argument {word!r} in {text!r}")
     if (verb not in (*BARE, "drain")) != bool(group) or (verb == "drain") != (verb == "drain" and bool(place)):
         raise WorldFileError(f"world {world}: {text!r} is missing an argument")
-    return Instruction(verb, group, place, flag, is_async)
+    return Instruction(verb, group, place, flag, is_async, is_call)

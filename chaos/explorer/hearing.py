@@ -12,6 +12,7 @@ from ...core.effects import Instance
 from ...core.errors import InvariantViolation
 from ...core.evolve import evolve
 from ...core.ids import NO_COPY, CopyId, HoldId, Peer
+from . import caller
 from .actor import ActorSite, Held, Instruction, Known, Script, Touched, held_of
 from .cast import Cast
 from .memory import cells_of, found, manifest_of
@@ -29,6 +30,8 @@ def hears(cast: Cast, script: Script, site: ActorSite, number: int) -> tuple[Act
     message = cast.messages.items[number].body
     if not site.alive:
         return site, ()
+    if site.caller is not None:
+        return caller.hears(site, number), ()
     if isinstance(message, a.Answered):
         return _hears_answer(cast, script, site, number, message), ()
     if isinstance(message, a.Told):
@@ -134,6 +137,8 @@ def _give_back(cast: Cast, site: ActorSite, message: r.Guarded) -> Sends:
 
 def believes_record(site: ActorSite, state: DirectoryState) -> None:
     """HOLD-1, DUR-1: while the session lives, what it was told is in the record."""
+    if site.caller is not None:
+        caller.check(site.caller, state)
     if not site.alive or site.ended or site.session not in state.sessions:
         return
     applied, _ = state.progress[site.session]

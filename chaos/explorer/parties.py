@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from ...core.ids import SessionId
-from . import actor, directory_site, hearing, node_site
+from . import actor, caller, directory_site, hearing, node_site
 from .actor import ActorSite, parse_script
 from .cast import Cast, Out
 from .directory_site import NOBODY, DirectorySite
@@ -169,13 +169,19 @@ class Parties:
 
     # ---- clients ---------------------------------------------------------------------------------------------
 
+    def first_actor(self, at: int, session: SessionId) -> int:
+        site = ActorSite(at, session)
+        if self.scripts[at][0][0].is_call:
+            site.caller = caller.started(self.cast, site)
+        return self.put_actor(site)
+
     def actor_moves(self, site: int) -> list[tuple[Label, str, int]]:
         """`(label, when, client)` of each thing that a client may do."""
         known = self._actor_moves.get(site)
         if known is None:
             known = self._actor_moves[site] = []
             there = self.actors.items[site]
-            for move in actor.moves(self.cast, self.scripts[there.at], there):
+            for move in (caller.moves if there.caller else actor.moves)(self.cast, self.scripts[there.at], there):
                 sent = tuple([self.cast.post(*send) for send in move.send])
                 known.append(((move.label, (sent, ())), move.when, self.put_actor(move.site)))
         return known

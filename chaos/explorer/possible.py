@@ -52,6 +52,7 @@ class Possible:
         self.nodes_mask, self.clients_mask = fields.mask(all_nodes), fields.mask(all_clients)
         self.rest_mask = fields.mask(range(self.clients))
         self._idle_mask = fields.masks[DIR] | self.nodes_mask
+        self._idle_mask |= fields.mask([self.clients + at for at, script in enumerate(parties.scripts) if script[0][0].is_call])
         self._to_directory_mask = fields.mask([DIR, OLD, self.budget])
         self._to_node_masks = [fields.mask([place, self.budget]) for place in all_nodes]
         self._of_clients: list[tuple[int, int, dict[int, list[Change]]]] = [
@@ -160,11 +161,13 @@ class Possible:
         return found
 
     def _idle_of(self, head: int) -> int:
-        """No byte work runs and no commit is under way."""
+        """No storage I/O or commit is in flight, and no response waits in a real client's inbox."""
         parts = self.fields.unpack(head)
         nodes = self.parties.nodes.items
         held = self.parties.directories.items[parts[DIR]].held
         found = not held and not any(nodes[number].works for number in parts[NODES : self.clients])
+        callers = [self.parties.actors.items[number].caller for number in parts[self.clients : self.budget]]
+        found = found and not any(caller and caller.inbox for caller in callers)
         self._idle[head & self._idle_mask] = found
         return found
 

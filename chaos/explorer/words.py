@@ -12,8 +12,7 @@ from ...core.commands import Command, Spec
 from ...core.ids import CopyId, HoldId
 from ...core.orders import Order
 from ...core.reports import Heartbeat, Inventory, Register, Report
-from .cast import Cast
-from .parties import Label
+from .cast import Cast, Out
 
 BORING = {
     "client", "shard", "spec", "low", "snapshot", "part", "parts", "address", "tiers", "stuck", "data", "sizes", "checksum",
@@ -102,7 +101,7 @@ def is_message(words: Sequence[Any], at: int) -> bool:
     )
 
 
-def let_out(cast: Cast, label: Label) -> list[str]:
+def let_out(cast: Cast, label: tuple[Any, Out]) -> list[str]:
     """What a step let out, a line each."""
     sent, heard = label[1]
     ways = [("->", number) for number in sent] + [("=>", number) for _, number in heard]

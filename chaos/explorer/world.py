@@ -75,7 +75,7 @@ class World:
         parties.sessions = begin.sessions
         head = [parties.put_directory(begin.directory), parties.nobody, parties.put_store(begin.store)]
         head += [parties.put_node(site) for site in begin.nodes]
-        head += [parties.put_actor(ActorSite(at, session)) for at, session in enumerate(begin.sessions)]
+        head += [parties.first_actor(at, session) for at, session in enumerate(begin.sessions)]
         head.append(parties.put_budget(tuple(limit for _, limit in self.file.faults)))
         state = tuple(head)
         self.check(state)

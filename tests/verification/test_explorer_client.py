@@ -1,0 +1,31 @@
+"""The worlds that run the real client detect bugs in it, which worlds of scripted clients cannot reach."""
+
+import pytest
+
+from pinfold.chaos.explorer.check import check_all, story_of
+from pinfold.chaos.faults.planting import Planting
+from pinfold.core.client import get, holds, numbers, put, session, steps
+from pinfold.core.client.wire import News
+
+MUTANTS = {
+    "a late response keeps its pin": ("client_put_cancelled", "leaked", holds.give_back, lambda turn, answer: None),
+    "a cancelled put surely failed": ("client_put_cancelled", "failed definitely", numbers.will_happen, lambda *_: False),
+    "a put trusts the node": (
+        "client_put", "succeeded before", put._ended,
+        lambda turn, record, _: put._done(turn, record, record.copy, True, News(record.call, "", None)),
+    ),
+    "a stale route is final": ("client_read_during_move", "without a new lookup", get.stale, steps.give_up),
+    "lost pins are not reported": ("client_session_loss", "not reported", session.lose, lambda turn, _: turn.state.holds.clear()),
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("name", MUTANTS)
+def test_a_client_mutant_is_detected(name):
+    world, message, right, wrong = MUTANTS[name]
+    planting = Planting()
+    planting.function(right, wrong)
+    try:
+        [checked] = check_all([world])
+    finally:
+        planting.undo()
+    assert message in "\n".join(story_of(checked))
