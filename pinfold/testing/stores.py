@@ -6,7 +6,8 @@
         def crash(self, store): ...               # simulate a power failure and reopen it
 
 pytest collects the subclass, or `run_store_kit` runs it directly. Tests that need the optional hooks `usurp` and `inject` are
-skipped without them. For each test, `pinfold.testing.bad_stores` has a store that fails it.
+skipped without them. A store in local files also meets failing syncs and SIGKILL, whatever its `crash` hook does. For each other
+test, `pinfold.testing.bad_stores` has a store that fails it.
 
 `StoreContents` tests round-tripping, ordering and isolation. `StoreConformance` adds crashes, outcomes and terms.
 """
@@ -15,9 +16,10 @@ from __future__ import annotations
 
 import tracemalloc
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from itertools import count
 from typing import Any, Final
 from unittest import SkipTest
 
@@ -26,6 +28,7 @@ from pinfold.backends.memory import Fault
 from pinfold.core.driver import Outcome
 from pinfold.core.ids import CopyId, Tier
 
+from . import crashes
 from .records import DURABLE, INTEGERS, KEYS, KIT_SCHEMA, ORDERED_KEYS, SAMPLES, Sample, Small
 
 
@@ -310,6 +313,8 @@ __all__ = ["StoreConformance", "run_store_kit"]
 
 BATCH = [("small", n, Small(n)) for n in range(4)]
 """A commit that is easily torn."""
+KILLS: Final = 16
+KILLED_WRITES: Final = 50
 
 
 class StoreConformance(StoreContents):
@@ -338,6 +343,44 @@ class StoreConformance(StoreContents):
         self.put(store, *BATCH)
         with self.crash(store) as store:
             self._whole(store, "after a crash")
+
+    def _in_local_files(self) -> tuple[MetadataStore, bool]:
+        """A new store, and whether it opens all its files with O_DSYNC. Skips the test if it writes no local file."""
+        before = crashes.writable_files()
+        store = self.new()
+        written = crashes.bytes_written_to_disk()
+        store.commit([("others", 0, Small(0))])
+        files = [synchronous for file, synchronous in crashes.writable_files().items() if file not in before]
+        if not files and crashes.bytes_written_to_disk() == written:
+            store.close()
+            raise SkipTest("the store writes no local files: only its `crash` hook tests durability")
+        return store, bool(files) and all(files)
+
+    def test_a_commit_is_not_done_without_a_sync(self) -> None:
+        store, synchronous = self._in_local_files()
+        with store, ThreadPoolExecutor(1) as thread:
+            thread.submit(crashes.fail_syncs_in_this_thread).result()
+            commit = thread.submit(store.commit, BATCH)
+            done = commit.exception() is None and commit.result() is Outcome.DONE
+            check(synchronous or not done, "a commit returned DONE although no sync succeeded")
+
+    def test_a_killed_writer_leaves_whole_commits(self) -> None:
+        store, _ = self._in_local_files()
+
+        def commits() -> Iterator[None]:
+            writer = self.reopen(store)
+            for number in count(1):
+                writes = [(table, key, Small(number)) for table in ("small", "others") for key in range(KILLED_WRITES)]
+                check(writer.commit(writes) is Outcome.DONE, f"a commit failed: {writer.failure}")
+                yield
+
+        for kill in range(KILLS):
+            store.close()
+            done = crashes.kill_during(commits, kill / KILLS)
+            with self.reopen(store) as store:
+                found = {record.value for _, _, record in store.scan()}
+            check(len(found) == 1, f"a commit was torn by SIGKILL: records of commits {sorted(found)} are mixed")
+            check(min(found) >= done, f"commit {done} returned DONE but was lost to SIGKILL")
 
     def _whole(self, store: MetadataStore, when: str) -> bool:
         """Whether BATCH is there; nothing in between."""

@@ -1,0 +1,87 @@
+"""Real faults for a metadata store in local files: syncs that fail, and a writer that is killed. Linux only; no root needed."""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import fcntl
+import os
+import platform
+import signal
+import stat
+import struct
+import time
+import traceback
+import warnings
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+from unittest import SkipTest
+
+SYNC_CALLS: Final = {"x86_64": (26, 74, 75, 306), "aarch64": (227, 82, 83, 267)}
+"""System call numbers of msync, fsync, fdatasync and syncfs."""
+_PR_SET_SECCOMP, _PR_SET_NO_NEW_PRIVS, _MODE_FILTER = 22, 38, 2
+_LOAD_NUMBER, _JUMP_IF_EQUAL, _RETURN = 0x20, 0x15, 0x06
+_ALLOW, _ERRNO = 0x7FFF_0000, 0x0005_0000
+
+
+def fail_syncs_in_this_thread() -> None:
+    """Make every sync of the calling thread fail with EIO, also inside C libraries, until the thread exits."""
+    calls = SYNC_CALLS.get(platform.machine(), ())
+    rules = [(_LOAD_NUMBER, 0, 0, 0), *[(_JUMP_IF_EQUAL, len(calls) - at, 0, call) for at, call in enumerate(calls)]]
+    rules += [(_RETURN, 0, 0, _ALLOW), (_RETURN, 0, 0, _ERRNO | errno.EIO)]
+    code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *rule) for rule in rules))
+    program = ctypes.create_string_buffer(struct.pack("HP", len(rules), ctypes.addressof(code)))
+    prctl = ctypes.CDLL(None).prctl
+    prctl.argtypes = (ctypes.c_int, *[ctypes.c_ulong] * 4)
+    prctl(_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
+    if not calls or prctl(_PR_SET_SECCOMP, _MODE_FILTER, ctypes.addressof(program), 0, 0):
+        raise SkipTest("seccomp filters are not available on this host")
+
+
+def writable_files() -> dict[tuple[int, int], bool]:
+    """This process's writable regular files by descriptor and inode, and whether each is open with O_DSYNC."""
+    found = {}
+    for descriptor in [int(path.name) for path in Path("/proc/self/fd").glob("*")]:
+        with suppress(OSError):
+            flags, status = fcntl.fcntl(descriptor, fcntl.F_GETFL), os.fstat(descriptor)
+            if stat.S_ISREG(status.st_mode) and flags & os.O_ACCMODE != os.O_RDONLY:
+                found[descriptor, status.st_ino] = bool(flags & os.O_DSYNC)
+    return found
+
+
+def bytes_written_to_disk() -> int:
+    """Bytes of page cache that the calling thread has dirtied; 0 where the kernel does not report it."""
+    try:
+        return int(Path("/proc/thread-self/io").read_text().partition("\nwrite_bytes:")[2].split()[0])
+    except OSError:
+        return 0
+
+
+def kill_during(steps: Callable[[], Iterator[None]], fraction: float) -> int:
+    """Run `steps` in a child process, and kill it about `fraction` into its third. Returns how many it completed."""
+    reading, writing = os.pipe()
+    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+        child = os.fork()
+    if not child:
+        try:
+            os.close(reading)
+            for _ in steps():
+                os.write(writing, b".")
+        except BaseException:  # noqa: BLE001  the child must never return into the test runner
+            traceback.print_exc()
+        finally:
+            os._exit(1)
+    os.close(writing)
+    with open(reading, "rb", buffering=0) as progress:
+        try:
+            progress.read(1)
+            begun = time.monotonic()
+            if not progress.read(1):
+                raise AssertionError("the writer failed in its own process: see its traceback on stderr")
+            time.sleep(fraction * (time.monotonic() - begun))
+        finally:
+            os.kill(child, signal.SIGKILL)
+            os.waitpid(child, 0)
+        return 2 + len(progress.readall())

@@ -1,0 +1,60 @@
+"""The example store passes the suite. Without syncs or transactions it fails, although its `crash` hook only reopens it."""
+
+import sqlite3
+from contextlib import contextmanager, nullcontext
+
+import pytest
+
+from examples.sqlite_store import SqliteStore
+from pinfold.backends.memory import Fault
+from pinfold.testing import StoreConformance
+
+
+class TestSqliteStore(StoreConformance):
+    @pytest.fixture(autouse=True)
+    def _folder(self, tmp_path):
+        self.folder, self.opened, self.spoil = tmp_path, [], lambda store: None
+        yield
+        for store in self.opened:
+            store.close()
+
+    def open(self, path, schema):
+        self.opened.append(SqliteStore(path, schema))
+        self.spoil(self.opened[-1])
+        return self.opened[-1]
+
+    def make_store(self, schema):
+        return self.open(self.folder / f"{len(self.opened)}.db", schema)
+
+    def reopen(self, store):
+        store.close()
+        return self.open(store.path, store.schema)
+
+    crash = reopen
+
+    def usurp(self, store, term):
+        self.open(store.path, store.schema).fence(term)
+
+    def inject(self, store, fault):
+        @contextmanager
+        def failing():
+            del store.transaction
+            if fault is not Fault.REFUSED:
+                with store.transaction():
+                    yield
+                    if fault is Fault.UNKNOWN_LOST:
+                        store.db.rollback()
+            raise sqlite3.OperationalError("disk I/O error")
+
+        store.transaction = failing
+
+    @pytest.mark.parametrize("level", ["OFF", "NORMAL"])
+    def test_the_suite_rejects_it_without_syncs(self, level):
+        self.spoil = lambda store: store.db.execute(f"PRAGMA synchronous = {level}")
+        with pytest.raises(AssertionError, match="although no sync succeeded"):
+            self.test_a_commit_is_not_done_without_a_sync()
+
+    def test_the_suite_rejects_it_without_transactions(self):
+        self.spoil = lambda store: setattr(store, "transaction", nullcontext)
+        with pytest.raises(AssertionError, match="was torn"):
+            self.test_a_killed_writer_leaves_whole_commits()
