@@ -15,10 +15,13 @@ import shlex
 import subprocess
 import sys
 import traceback
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import nullcontext
+from itertools import islice
+from math import inf
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from time import monotonic
 from typing import Any, Final
 
 from attrs import asdict, define, evolve, field
@@ -28,14 +31,32 @@ from ..coverage import Coverage, watched
 from ..faults import planted
 from ..workers import workers
 from .actions import arguments
+from .custom import registered
 from .model import Run
-from .run import EXTRA_MAX, PROFILES, Dice, Failure, Profile, Step, drive, first_steps, missing, shrink, wheel_for, wheel_towards
+from .run import (
+    EXTRA_MAX,
+    PROFILES,
+    Dice,
+    Failure,
+    Profile,
+    Step,
+    drive,
+    first_steps,
+    missing,
+    scenario,
+    shrink,
+    wheel_for,
+    wheel_towards,
+)
+from .scenarios import FAULTS_FILE, describe
+from .scenarios import replay as replay
 from .shape import Chance, shape_of
 from .trace import first_difference
 from .trouble import ACTIONS
 
 STEPS: Final = 400
 LAST: Final = 40
+SHRINK_SECONDS: Final = 60.0
 CODES: Final = {"fine": 0, "hollow": 3, "unsure": 3, "broken": 1, "stuck": 13, "violated": 12}
 """Exit codes, from the least to the worst verdict. `hollow`: a fault that the profile promises has not happened; `unsure`: the
 search for an order of the history has met its bound; `broken`: an error that is no invariant; `stuck`: LIVE-1."""
@@ -72,6 +93,8 @@ class Outcome:
     story: list[str]
     """The last events, as lines of the trace; nothing where all was well."""
     reproduce: str
+    steps: list[str] = field(factory=list)
+    """The actions of a shrunk failure, in words."""
 
     @property
     def wrong(self) -> bool:
@@ -92,6 +115,9 @@ class Plan:
     trace: Path | None = None
     history: Path | None = None
     last: int = LAST
+    faults: Path | None = None
+    scenario: Path | None = None
+    shrink_seconds: float = SHRINK_SECONDS
 
     def words(self, steps: Sequence[Step] | None = None) -> list[str]:
         """The arguments of `pinfold` for this run, or for the same cluster with other actions."""
@@ -103,6 +129,7 @@ class Plan:
             words += ["--seconds", f"{self.seconds:g}"]
         else:
             words += ["--steps", str(self.steps)]
+        words += ["--faults", str(self.faults)] if self.faults else []
         return words + (["--mutant", self.mutant] if self.mutant else [])
 
     def command(self, steps: Sequence[Step] | None = None) -> str:
@@ -139,7 +166,8 @@ def plan(seed: int, *, profile: str = "storm", actions: Sequence[Any] | None = N
     """A plan from what a caller says. Raises `BadRun` for a profile or an action that is none."""
     if profile not in PROFILES:
         raise BadRun(f"unknown profile {profile!r}: choose one of {', '.join(PROFILES)}")
-    steps = None if actions is None else [_step(each) for each in actions]
+    with registered(more.get("faults")):
+        steps = None if actions is None else [_step(each) for each in actions]
     return Plan(seed, PROFILES[profile], actions=steps, **more)
 
 
@@ -166,10 +194,15 @@ def simulate(seed: int, *, steps: int = STEPS, profile: str = "storm", mutant: s
 
 def run_plan(wanted: Plan, *, shorten: bool = False) -> Outcome:
     """Play, judge, write down. `shorten`: look for a shorter list of actions that fails alike."""
+    with registered(wanted.faults) as faults:
+        return _run(evolve(wanted, profile=evolve(wanted.profile, faults={**wanted.profile.faults, **faults})), shorten)
+
+
+def _run(wanted: Plan, shorten: bool) -> Outcome:
     with planted(wanted.mutant) if wanted.mutant else nullcontext(), watched() as coverage:
         outcome = wanted.play()
         if shorten and isinstance(outcome, Failure):
-            outcome = shrink(outcome, lambda steps: wanted.play(lambda run: iter(steps)))
+            outcome = shrink(outcome, lambda steps: wanted.play(lambda run: iter(steps)), wanted.shrink_seconds)
     run = outcome.run if isinstance(outcome, Failure) else outcome
     history = run.world.recorder.history(complete=True)
     if wanted.trace is not None:
@@ -177,21 +210,29 @@ def run_plan(wanted: Plan, *, shorten: bool = False) -> Outcome:
     if wanted.history is not None:
         _write(wanted.history, history.lines())
     if isinstance(outcome, Failure):
+        if wanted.scenario is not None:
+            notes = [f"Found by `{wanted.command()}`", f"{outcome.kind}: {outcome.error}"]
+            notes += [FAULTS_FILE + os.path.relpath(wanted.faults, wanted.scenario.parent)] if wanted.faults else []
+            _write(wanted.scenario, scenario(wanted.seed, wanted.profile.name, outcome.steps, notes).splitlines())
         return _told(wanted, run, coverage, _failed(outcome.error), outcome.steps if shorten else None)
     return _told(wanted, run, coverage, _ended(wanted, run), None)
 
 
 def run_all(
-    plans: Sequence[Plan], *, jobs: int = 1, how: Callable[[Plan], Outcome] = run_plan,
-    tell: Callable[[Outcome], None] | None = None,
+    plans: Iterable[Plan], *, jobs: int = 1, how: Callable[[Plan], Outcome] = run_plan,
+    tell: Callable[[Outcome], None] | None = None, seconds: float = inf, stop_at_first: bool = False,
 ) -> list[Outcome]:  # fmt: skip
-    """All of them, in this order, `jobs` at a time in processes of their own. `how` runs one; `tell` hears of each."""
-    outcomes = []
+    """Run plans in order, `jobs` at a time in separate processes. `how` runs one, and `tell` receives each outcome. No run starts
+    after `seconds`, or with `stop_at_first` after a failure."""
+    outcomes, waiting, deadline = list[Outcome](), iter(plans), monotonic() + seconds
     with workers(jobs) if jobs > 1 else nullcontext() as pool:
-        for outcome in map(how, plans) if pool is None else pool.map(how, plans):
-            outcomes.append(outcome)
-            if tell is not None:
-                tell(outcome)
+        while (not outcomes or monotonic() < deadline) and (batch := list(islice(waiting, jobs))):
+            for outcome in map(how, batch) if pool is None else pool.map(how, batch):
+                outcomes.append(outcome)
+                if tell is not None:
+                    tell(outcome)
+                if stop_at_first and outcome.wrong:
+                    return outcomes
     return outcomes
 
 
@@ -229,7 +270,7 @@ def _told(wanted: Plan, run: Run, coverage: Coverage, said: tuple[str, str, str]
         answers=dict(sorted(run.answers.items())), rows_taken=sorted(coverage.taken), checks_refused=sorted(coverage.refused),
         history=run.verdict.word if run.verdict is not None else "not judged", history_ops=len(world.recorder.history().ops),
         story=list(world.trace.story)[-wanted.last :] if verdict in ("violated", "stuck", "broken") and not judged else [],
-        reproduce=wanted.command(shorter),
+        reproduce=wanted.command(shorter), steps=[describe(step, world.shape) for step in shorter or ()],
     )  # fmt: skip
 
 
@@ -252,7 +293,8 @@ def story_of(outcome: Outcome) -> list[str]:
     """What a run that is not fine has to say: its last events, what was wrong, and the one line that shows it again."""
     if outcome.verdict == "fine":
         return []
-    return [*outcome.story, outcome.what, f"REPRODUCE: {outcome.reproduce}"]
+    steps = [f"{number:3}. {step}" for number, step in enumerate(outcome.steps, 1)]
+    return [*(steps or outcome.story), outcome.what, f"REPRODUCE: {outcome.reproduce}"]
 
 
 def worst(outcomes: Sequence[Outcome]) -> int:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from math import inf
+from time import monotonic
 from typing import Any, Final
 
 from attrs import define, evolve, field
@@ -169,6 +171,7 @@ def drive(seed: int, shape: Shape, actions: Callable[[Run], Any], tail: int | No
         run.faults = faults_of(run)
         finish(run)
     except Exception as error:  # noqa: BLE001  whatever it is, the reader needs the way to see it again
+        run.faults = run.faults or faults_of(run)
         return Failure(seed, done, error, run)
     return run
 
@@ -186,13 +189,14 @@ def missing(run: Run, profile: Profile) -> list[str]:
     return [name for name in profile.promises if name not in met]
 
 
-def shrink(failure: Failure, again: Callable[[Sequence[Step]], Run | Failure]) -> Failure:
-    """A shorter list of actions with the same kind of end: pieces are left out, large ones first. `again` plays a list."""
-    best = failure
+def shrink(failure: Failure, again: Callable[[Sequence[Step]], Run | Failure], seconds: float = inf) -> Failure:
+    """A shorter list of actions with the same kind of end: pieces are left out, large ones first. `again` plays a list.
+    After `seconds`, the shortest so far is returned."""
+    best, deadline = failure, monotonic() + seconds
     size = max(1, len(best.steps) // 2)
     while size:
         at = 0
-        while at < len(best.steps):
+        while at < len(best.steps) and monotonic() < deadline:
             outcome = again(best.steps[:at] + best.steps[at + size :])
             if isinstance(outcome, Failure) and outcome.kind == best.kind:
                 best = outcome

@@ -7,6 +7,8 @@ import sys
 from collections.abc import Callable, Sequence
 from difflib import get_close_matches
 from functools import partial
+from itertools import count
+from math import inf
 from pathlib import Path
 from typing import Final
 
@@ -25,6 +27,7 @@ from .shared import Given, pass_given, shared
 
 OLD_FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 NEW_FILE = click.Path(dir_okay=False, path_type=Path)
+POSITIVE = click.FloatRange(min=0, min_open=True)
 
 
 def _mutant(_context: click.Context, _option: click.Parameter, name: str | None) -> str:
@@ -64,7 +67,7 @@ def check_command(
     given: Given, worlds: tuple[str, ...], every: bool, deep: bool, mutant: str, max_states: int | None, jobs: int, mutants: bool,
     fresh: bool, keep: Path, write_results: Path | None, scenario: Path | None, itf: Path | None,
 ) -> int:  # fmt: skip
-    """Model-check the directory and node state machines.
+    """Model-check the state machines.
 
     Explores every interleaving of a bounded configuration (a "world") for safety, deadlock and reachability of quiescence. With
     --mutant, a violation is expected and the shortest counterexample is printed.
@@ -151,6 +154,11 @@ def _seeds(text: str) -> range:
 @click.option("--mutant", type=click.Choice(sorted(MUTANTS)), default=None, metavar="NAME", help="Inject this known bug first.")
 @click.option("--actions", metavar="JSON", help="Replay these actions instead of generating them: [[name, [numbers]], ...].")
 @click.option("--shrink", is_flag=True, help="Minimize the actions that reproduce a failure.")
+@click.option("--shrink-seconds", type=POSITIVE, help=f"Shrink for at most this long.  [default: {simulator.SHRINK_SECONDS:g}]")
+@click.option("--scenario", type=NEW_FILE, help="Write a failing run here, for replay in pytest.")
+@click.option("--faults", type=OLD_FILE, help="A Python file with your own faults (see specs/simulator.md).")
+@click.option("--minutes", type=POSITIVE, help="Run successive seeds for this long, from --seed or 0, or within --seeds.")
+@click.option("--stop-at-first", is_flag=True, help="Stop at the first failing seed.")
 @click.option("--twice", is_flag=True, help="Check determinism: run each seed with two values of PYTHONHASHSEED.")
 @click.option("--jobs", type=click.IntRange(min=1), default=1, show_default=True, help="Number of seeds to run in parallel.")
 @click.option("--last", default=simulator.LAST, show_default=True, help="Number of events to print on failure.")
@@ -160,7 +168,8 @@ def _seeds(text: str) -> range:
 def simulate(
     given: Given, seed: int | None, seeds: str | None, steps: int | None, seconds: float | None, profile: str,
     mutant: str | None, actions: str | None, shrink: bool, twice: bool, jobs: int, last: int, trace: Path | None,
-    history: Path | None,
+    history: Path | None, shrink_seconds: float | None, scenario: Path | None, faults: Path | None, minutes: float | None,
+    stop_at_first: bool,
 ) -> int:  # fmt: skip
     """Run deterministic simulations with fault injection.
 
@@ -170,29 +179,35 @@ def simulate(
     Exit codes: 0 passed, 3 a fault of the profile never occurred or the history check was inconclusive, 12 invariant violated, 13
     no quiescence.
     """
-    if (seed is None) == (seeds is None):
+    shrink = shrink or shrink_seconds is not None
+    if (seed is None) == (seeds is None) and (seeds or not minutes):
         raise click.UsageError("pass --seed N or --seeds FROM..TO")
     if steps is not None and seconds is not None:
         raise click.UsageError("pass --steps or --seconds, not both")
-    if seeds is not None and (trace or history or actions or shrink):
-        raise click.UsageError("--trace, --history, --actions and --shrink require a single --seed")
-    if twice and (actions or shrink):
-        raise click.UsageError("--twice cannot be combined with --actions or --shrink")
+    if (seeds or minutes) and (trace or history or actions or (shrink and not stop_at_first)):
+        raise click.UsageError("--trace, --history, --actions and --shrink require a single --seed (or --shrink --stop-at-first)")
+    if twice and (actions or shrink or scenario):
+        raise click.UsageError("--twice cannot be combined with --actions or --shrink, or with --scenario")
 
     def tell(outcome: Outcome) -> None:
         for text in [*simulator.story_of(outcome), simulator.line(outcome)]:
             click.echo(text, err=given.as_json)
         (sys.stderr if given.as_json else sys.stdout).flush()
 
-    plans = [
-        simulator.plan(
+    def plan(each: int) -> simulator.Plan:
+        return simulator.plan(
             each, profile=profile, actions=None if actions is None else _actions(actions), mutant=mutant or "", last=last,
-            steps=steps or simulator.STEPS, seconds=seconds or 0.0, trace=trace, history=history,
-        )
-        for each in ([seed] if seed is not None else _seeds(seeds or ""))
-    ]  # fmt: skip
+            steps=steps or simulator.STEPS, seconds=seconds or 0.0, trace=trace, history=history, faults=faults,
+            scenario=scenario, shrink_seconds=shrink_seconds or simulator.SHRINK_SECONDS,
+        )  # fmt: skip
+
+    numbers = _seeds(seeds) if seeds is not None else count(seed or 0) if minutes else [seed or 0]
     how = simulator.run_twice if twice else partial(simulator.run_plan, shorten=shrink)
-    outcomes = simulator.run_all(plans, jobs=jobs, how=how, tell=tell)
+    outcomes = simulator.run_all(
+        map(plan, numbers), jobs=jobs, how=how, tell=tell, seconds=60 * (minutes or inf), stop_at_first=stop_at_first
+    )
+    if scenario is not None and not any(outcome.wrong for outcome in outcomes):
+        click.echo(f"no run failed, so {scenario} was not written", err=True)
     given.data(simulator.document(outcomes), lambda: simulator.summary(outcomes))
     return simulator.worst(outcomes)
 
