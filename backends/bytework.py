@@ -21,10 +21,13 @@ from attrs import define, field
 
 from ..core.effects import (
     CloneInstance,
+    Instance,
     ListStore,
     LoadBlocks,
     ReleaseInstance,
+    StoreBlocks,
     Transfer,
+    VerifyInstance,
 )
 from ..core.events import (
     Completion,
@@ -37,6 +40,7 @@ from .tierset import TierSet as TierSet
 from .tierset import copies_of as copies_of
 from .tierset import subject as subject
 
+_ON_ONE_INSTANCE: Final = (StoreBlocks, VerifyInstance, ReleaseInstance, LoadBlocks)
 RUN_BYTES: Final = 32 << 20
 RUN_JOBS: Final = 64
 """Limits of the writes that share one sync."""
@@ -118,8 +122,8 @@ class _Job:
 class ThreadedByteWork:
     """Work on memory tiers is done in the caller's thread, all other by `workers` threads; per copy, in order of submission.
 
-    Local reads, other local work, and each shared store have `workers` threads each, so a sync or a hung store delays no read.
-    Writes to the SSD tier that wait together are done as one run.
+    Local reads and releases, local writes, and each shared store have `workers` threads each, so a sync or a hung store
+    delays no read. Writes to the SSD tier that wait together are done as one run.
 
     At most `limit` jobs wait or run; one more ends at once in `WorkFailed`, except `ReleaseInstance`, which gives back and has
     room of its own. `fileno` becomes readable when a worker's completions wait for `poll`; `wake`, if given, is called then, from
@@ -163,10 +167,15 @@ class ThreadedByteWork:
         return self._jobs
 
     def submit(self, work: Transfer) -> None:
+        if isinstance(work, _ON_ONE_INSTANCE) and self._can_start(work.instance):
+            self._run_now(work)
+            return
         job = self._job(work)
         with self._gate:
             if self._closing:
                 raise TierRefused("the storage I/O pool is closed")
+            if self._bug is not None:
+                return  # `poll` raises it; nothing more is done to the bytes
             if self._jobs >= self._limit and not isinstance(work, ReleaseInstance):
                 self._tell(WorkFailed(work.job, subject(work), Reason.FAILED, f"the I/O queue is full ({self._limit} jobs)"))
                 return
@@ -218,13 +227,32 @@ class ThreadedByteWork:
 
     # -- inside --
 
+    def _can_start(self, instance: Instance) -> bool:
+        """Whether work on it needs no queue. Only the submitting thread adds to `_lines`, so this needs no lock."""
+        is_open = not self._closing and self._bug is None and self._jobs < self._limit
+        return is_open and instance.tier in self._inline and not instance.place and instance.copy not in self._lines
+
+    def _run_now(self, work: Transfer) -> None:
+        begun_ns = monotonic_ns()
+        try:
+            completion = self._set.run(work)
+        except Exception as error:  # noqa: BLE001  a bug: `poll` raises it again
+            with self._gate:
+                self._bug = error
+                self._ring()
+            return
+        with self._gate:
+            if self.worked is not None:
+                self.worked(work, 0, (monotonic_ns() - begun_ns) // 1_000)
+            self._tell(completion)
+
     def _job(self, work: Transfer) -> _Job:
         if isinstance(work, ListStore):
             return _Job(work, set(), self._lanes[work.store, False], False, 0)
         source, target = (work.source, work.target) if isinstance(work, CloneInstance) else (work.instance, work.instance)
         store, run_bytes = source.place or target.place, 0
         inline = not store and source.tier in self._inline and target.tier in self._inline
-        reads = isinstance(work, LoadBlocks) or target.tier < source.tier
+        reads = isinstance(work, (LoadBlocks, ReleaseInstance)) or target.tier < source.tier
         if self._has_runs and target.tier is Tier.SSD and not (store or reads or isinstance(work, ReleaseInstance)):
             run_bytes = max(work.spec.size_bytes, RUN_BYTES // RUN_JOBS)
         return _Job(work, {source.copy, target.copy}, self._lanes[store, reads and not store], inline, run_bytes)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from attrs import define
 
-from .ids import NO_COPY, Cause, CopyId, GroupId, HoldId, Key, MovePolicy, NodeName, Peer, SessionId, Tier, slots_of
+from .ids import NO_COPY, SLOT_BYTES, Cause, CopyId, GroupId, HoldId, Key, MovePolicy, NodeName, Peer, SessionId, Tier, slots_of
 from .plain import added
 
 
@@ -40,7 +40,8 @@ class Spec:
     @property
     def slots(self) -> int:
         """The number of slots that the group occupies in a tier."""
-        return slots_of(self.sizes)
+        sizes = self.sizes
+        return -(-sizes[0] // SLOT_BYTES) if len(sizes) == 1 else slots_of(sizes)
 
 
 # ---- commands ------------------------------------------------------------------------------------------------

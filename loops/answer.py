@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
-from concurrent.futures import Future
+from concurrent.futures import CancelledError, Future
 from typing import Any
 
 from ..core.client.calls import Done, Failed
@@ -41,7 +41,7 @@ class Answer(Future[Any]):
         self._guard = threading.Lock()  # over the three below
         self._is_settled = False
         self._is_unwanted = False
-        self._made: Future[Any] | None = None
+        self._made: tuple[Any, BaseException | None] | None = None
 
     def cancel(self) -> bool:
         """Ask for the end of the call. False if it has ended; else it will, and soon: wait for that before you use its
@@ -71,8 +71,7 @@ class Answer(Future[Any]):
         with self._guard:
             if self._made is not None:
                 return None
-            self._made = Future()
-            self._made.cancel()
+            self._made = None, CancelledError()
             done: Done = super().result()
             return done
 
@@ -82,9 +81,10 @@ class Answer(Future[Any]):
             return done
         with self._guard:
             if self._made is None:
-                self._made = Future()
                 try:
-                    self._made.set_result(self._finish(done))
+                    self._made = self._finish(done), None
                 except BaseException as error:  # noqa: BLE001 - raised below, and whenever somebody asks again
-                    self._made.set_exception(error)
-        return self._made.result()
+                    self._made = None, error
+        if self._made[1] is not None:
+            raise self._made[1]
+        return self._made[0]

@@ -22,7 +22,7 @@ from ..core.effects import Instance, Ready, Reply, Transfer
 from ..core.errors import Refusal
 from ..core.evolve import evolve
 from ..core.ids import NO_COPY, CopyId, NodeName, Peer, Tier
-from ..core.node import HANDLERS, Node
+from ..core.node import DONE, HANDLERS, Node
 from ..core.node.tiers import in_memory_alone, is_written_down
 from ..transport.base import PolledWire
 from . import TURN_MS_MAX, Host
@@ -36,6 +36,10 @@ if TYPE_CHECKING:
 
 ROUNDS_MAX: Final = 64
 """How often one turn looks for completions of work that it has just submitted; then it looks at the wire again."""
+
+ROUTINE: Final = frozenset({orders.Order, requests.Write, requests.Read, *DONE})
+"""Events that are logged only at debug level."""
+REQUESTS = requests.NodeRequest | requests.HaveRead
 
 MESSAGES_MAX: Final = 16
 """Messages taken before their work is started, so that a burst does not exceed the limits on running work."""
@@ -85,6 +89,7 @@ class NodeLoop:
         self.log = log
         self.figures = NodeFigures()
         self._intake = intake
+        self._is_verbose = log.enabled("debug")
         self._speaker = ReportBatcher(wire, log)
         self.driver = drive(machine, wire=self._speaker, bytework=bytework)
         self._name = machine.config.name
@@ -289,7 +294,7 @@ class NodeLoop:
             why = "not permitted for this peer"
         elif isinstance(message, requests.HaveRead) and not all(0 < times <= READ_TIMES_MAX for _, times in message.reads):
             why = "implausible read count"
-        elif self._roles is not None and isinstance(message, requests.NodeRequest | requests.HaveRead):
+        elif self._roles is not None and isinstance(message, REQUESTS):
             self._serve(source, message, self._roles)
             return
         else:
@@ -329,9 +334,9 @@ class NodeLoop:
     def _may_say(self, source: Peer, message: Any) -> bool:
         """A client asks for itself, a node sends blocks if it was asked for them, all else is for the directory to say."""
         state = self.machine.state
-        if isinstance(message, requests.NodeRequest | requests.HaveRead):
+        if isinstance(message, REQUESTS):
             return message.client == source
-        if isinstance(message, requests.Blocks | requests.NodeRefused):
+        if isinstance(message, (requests.Blocks, requests.NodeRefused)):
             copy = state.tokens.get(message.token)
             return copy is None or state.jobs[copy].source_address == source
         link = state.links.get(message.shard)
@@ -340,9 +345,10 @@ class NodeLoop:
     def step(self, event: Any) -> None:
         """Step the machine; what comes of it leaves with the next turn, or with this one."""
         now_us, links = self._host.clock_us(), self.machine.state.links
-        shard = event.shard if isinstance(event, orders.Order) else None
+        kind = type(event)
+        shard = event.shard if kind is orders.Order else None
         before = links.get(-1 if shard is None else shard)
-        if isinstance(event, requests.NodeStat):
+        if kind is requests.NodeStat:
             ready = self._with_counters(self.driver.machine.step(event, now_us // 1_000))
             self.driver.hold(ready)
         else:
@@ -350,6 +356,10 @@ class NodeLoop:
         if shard is not None and links.get(shard) is before:  # an order that is taken leaves its number there
             self.figures.count("fenced.order")
         self.figures.hear(event, ready, now_us)
+        if kind not in ROUTINE or self._is_verbose:
+            self._log_step(event, ready)
+
+    def _log_step(self, event: Any, ready: Ready) -> None:
         if isinstance(event, events.WorkFailed):
             self.log.sparse(event.reason.name, "storage I/O failed", copy=event.copy, detail=event.detail)
         if isinstance(event, orders.NameTaken) and event.holder and not self._holder:

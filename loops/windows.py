@@ -14,7 +14,7 @@ from attrs import define
 from ..core.client.calls import Call, CallId, Op, PutGroup
 
 WINDOW_CALLS: Final = 512
-WINDOW_BYTES: Final = 512 << 20
+WINDOW_BYTES: Final = 256 << 20
 
 
 def _weight(op: Op) -> int:

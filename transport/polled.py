@@ -157,6 +157,8 @@ class PolledBase(ABC):
             self.counters.refused_oversize += 1
             self._note(target, "Oversize", str(error))
             return None
+        if not payload:
+            return envelope, [], len(envelope)
         frames = labelled(payload, number, version)
         return envelope, frames, sum(map(len, frames), len(envelope))
 

@@ -89,7 +89,7 @@ class Client:
             self.state.alarm = next_alarm(turn)
         elif not (self.state.calls or self.state.exchanges or self.state.numbers or session.needed(turn)):
             self.state.alarm = None
-        return Ready(send=tuple(turn.sends), reply=tuple(turn.replies), alarm=self.state.alarm)
+        return Ready((), tuple(turn.sends), (), tuple(turn.replies), self.state.alarm)
 
 
 # ---- calls ---------------------------------------------------------------------------------------------------
@@ -137,7 +137,7 @@ def _refuse(turn: Turn, event: Call) -> Refusal | None:
     if len(state.calls) >= room:
         return Refusal("Overloaded", check="calls_max")
     by_route = isinstance(op, GetGroup) and get.known_route(turn, op) is not None
-    numbered = isinstance(op, Do | PutGroup | BeginGroup | GetGroup) and not by_route
+    numbered = isinstance(op, (Do, PutGroup, BeginGroup, GetGroup)) and not by_route
     if numbered and not gives_back:
         if len(state.queue) >= config.queue_max:
             return Refusal("Overloaded", check="queue_max")
@@ -188,10 +188,10 @@ def hear(turn: Turn) -> None:
 
 
 def _hear(turn: Turn, record: CallRecord, news: News) -> None:
-    if isinstance(record.op, GetGroup | ReadRoute):
-        get.hear(turn, record, news)
-    elif isinstance(record.op, PutGroup | BeginGroup):
+    if isinstance(record.op, (PutGroup, BeginGroup)):
         put.hear(turn, record, news)
+    elif isinstance(record.op, (GetGroup, ReadRoute)):
+        get.hear(turn, record, news)
     elif isinstance(record.op, WriteBlocks):
         put.blocks_written(turn, record, news)
     else:

@@ -95,7 +95,8 @@ def note(turn: Turn, number: Numbered, event: a.Answered) -> None:
         kind = HoldKind.REF if isinstance(body, c.Ref) else HoldKind.PIN
         request = getattr(body, "request", "")
         if request not in number.released:
-            holds.update({hold: Held(kind, request) for hold in holds_in(answer)})
+            for hold in holds_in(answer):
+                holds[hold] = Held(kind, request)
         if isinstance(body, c.Unpin | c.Unref):
             refused = answer.refusal.reason if isinstance(answer, a.Refused) else ""
             if isinstance(answer, a.Released) or refused in _ENDED:

@@ -34,10 +34,11 @@ def let_go(turn: Turn, record: CallRecord) -> CallRecord:
         abort_write(turn, record.writing, record.copy)
     if record.hold is not None:
         release(turn, record.hold)
-    return turn.update(
-        record, tokens=(), sought="", queued=False, sequence=0, writing=None, copy=None, hold=None, sleep_until=0, parts=(),
-        promise="",
-    )  # fmt: skip
+    record.tokens = record.parts = ()
+    record.sought = record.promise = ""
+    record.writing = record.copy = record.hold = None
+    record.queued, record.sequence, record.sleep_until = False, 0, 0
+    return record
 
 
 def finish(turn: Turn, record: CallRecord, outcome: Done | Failed) -> None:

@@ -21,6 +21,8 @@ from .state import BACKGROUND, CallRecord, ClientConfig, ClientState, Exchange, 
 
 LINE_MAX: Final = 5
 """For how many usual attempts the answer of a busy node is waited for."""
+FLIGHT_REQUESTS_MAX: Final = 512
+"""Reads and writes in flight per node: however small, each counts as this fraction of `flight_bytes_max`."""
 DIRECTORY = Peer("")
 """As a target: whichever of the configured addresses is in use when the message leaves."""
 
@@ -185,6 +187,7 @@ def ask(
     it is answered. `extra_ms`: how much longer than usual the answer may take. False: a node's breaker says no, and so do the
     news."""
     timer = Timer(turn.now + after_ms)
+    size = size and max(size, turn.config.flight_bytes_max // FLIGHT_REQUESTS_MAX)
     exchange = Exchange(message.token, target, message, owner, slot, turn.now, timer, give_up, extra_ms, size, sharers)
     turn.state.exchanges[exchange.token] = exchange
     if after_ms:
@@ -193,7 +196,7 @@ def ask(
         turn.state.flights[target] = turn.state.flights.get(target, 0) + size
     if owner != BACKGROUND:
         record = turn.state.calls[owner]
-        turn.update(record, tokens=(*record.tokens, exchange.token))
+        record.tokens += (exchange.token,)
     if _is_in_vain(turn, exchange):
         _fail(turn, exchange, Refusal("BreakerOpen", f"{target} is not responding"))
         return False
@@ -276,10 +279,11 @@ def drop(turn: Turn, exchange: Exchange) -> None:
         flights[target] -= exchange.size
         if not flights[target]:
             del flights[target]
-        turn.eased[target] = None
+        if target in turn.state.stalled:
+            turn.eased[target] = None
     record = turn.state.calls.get(exchange.owner)
     if record is not None and exchange.owner != BACKGROUND:
-        turn.update(record, tokens=tuple(token for token in record.tokens if token != exchange.token))
+        record.tokens = tuple([token for token in record.tokens if token != exchange.token])
 
 
 def put_off(turn: Turn, exchange: Exchange, after_ms: int = 0) -> None:

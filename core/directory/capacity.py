@@ -36,9 +36,10 @@ def are_fills(tiers: tuple[TierFill, ...]) -> bool:
 def withheld(state: DirectoryState, node: NodeName) -> int:
     """Slots that the node reports as quarantined, or as more than its media hold: they count until it says otherwise."""
     link = state.links.get(node)
-    if link is None or not link.tiers:
-        return 0
-    return sum([fill.quarantined + fill.short + fill.overhead for fill in link.tiers])
+    slots = 0
+    for fill in () if link is None else link.tiers:
+        slots += fill.quarantined + fill.short + fill.overhead
+    return slots
 
 
 def capacity_of(turn: Turn, place: NodeName) -> int:

@@ -74,23 +74,14 @@ def read_off(turn: Turn, g: Group, c: Copy, **known: Any) -> Known:
             if promote is None or (copy.role, copy.id) < (promote.role, promote.id):
                 promote = copy
     now = turn.now
-    values: dict[str, Any] = {
-        "revision": turn.revision + 1,
-        "now": now,
-        "pins": state.pinned.get(c.id, 0),
-        "readable_pins": readable_pins,
-        "refs": state.referred.get(g.id, 0),
-        "others": others,
-        "readable": readable,
-        "promote": promote.id if promote is not None else NO_COPY,
-        "promote_store": promote is not None and promote.store,
-        "authority": authority,
-        "authority_absent": absent,
-        "grace_due": now + config.grace_ms,
-        "backoff_ms": min(config.backoff_ms << min(g.failures, 20), config.backoff_ms_max),
-    }
-    values.update(known)
-    return Known(**values)
+    k = Known(turn.revision + 1, now, state.pinned.get(c.id, 0), readable_pins, state.referred.get(g.id, 0), others, readable)
+    if promote is not None:
+        k.promote, k.promote_store = promote.id, promote.store
+    k.authority, k.authority_absent, k.grace_due = authority, absent, now + config.grace_ms
+    k.backoff_ms = min(config.backoff_ms << min(g.failures, 20), config.backoff_ms_max)
+    for name, value in known.items():
+        setattr(k, name, value)
+    return k
 
 
 def why_not(turn: Turn, g: Group, on: On, c: Copy, k: Known) -> Refusal | None:

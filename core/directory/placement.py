@@ -52,17 +52,17 @@ def choose(
     if wish and wish not in avoid and _accepts(turn, wish, slots, evicting):
         return wish
 
-    def views_of(names: Iterable[NodeName]) -> list[PlaceView]:
-        fit = [name for name in names if name not in avoid and _accepts(turn, name, slots, evicting)]
-        return [_view(turn, name, slots, home) for name in fit]
+    def accepting(names: Iterable[NodeName]) -> list[NodeName]:
+        return [name for name in names if name not in avoid and _accepts(turn, name, slots, evicting)]
 
     number, names = state.placed + planned, list(state.nodes)
     if len(names) > SAMPLE and config.placement == AFFINITY:
         near = [name for name, node in state.nodes.items() if node.host == host] if host and not home else []
         names = list(dict.fromkeys([home, state.last_placed, *_sample(names, number), *_sample(near, number)]))
-    views = sorted(views_of(names) or views_of(state.nodes), key=lambda view: view.node)
-    if len(views) <= 1:
-        return views[0].node if views else NONE
+    names = accepting(names) or accepting(state.nodes)
+    if len(names) <= 1:
+        return names[0] if names else NONE
+    views = [_view(turn, name, slots, home) for name in sorted(names)]
     best = PLACEMENTS[config.placement](views, number, (home,) if home else ())
     if config.placement != AFFINITY:
         return best.node

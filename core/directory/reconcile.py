@@ -33,6 +33,7 @@ from .table import On
 from .turn import Turn
 
 ON_SEALED = On.SEALED
+_ALREADY_SEALED: Final = Refusal("StaleReport", check="legal")
 SOUGHT_MAX: Final = 2_048
 """Objects of a store that are asked about at once. Each answer lists the whole store, so that fewer questions cost less."""
 LOOKS: Final = 8
@@ -77,6 +78,8 @@ def _fact(turn: Turn, node: Node, fact: Fact) -> Refusal | None:
         if isinstance(fact, Sealed | CopyDone) and not adopting.is_awaited(state, node.name):
             _unknown(turn, node, fact.copy, None)
         return Refusal("StaleReport", f"{fact.copy} is unknown", check="listed")
+    if type(fact) is Sealed and group_id in state.routes:  # readable already: heartbeats repeat every seal
+        return _ALREADY_SEALED
     group = state.groups[group_id]
     copy = copy_in(state.copies[group_id], fact.copy)
     if copy is None or not _speaks_for(turn, node, group, copy):

@@ -83,7 +83,9 @@ class Turn:
 
     def holds_on(self, place: CopyId | GroupId) -> tuple[HoldId, ...]:
         """The live holds on a copy (PIN) or group (REF), in order."""
-        found = (hold for record in self.state.holders.get(place, ()) for hold in self._parts_on(record, place))
+        if place not in self.state.holders:
+            return ()
+        found = (hold for record in self.state.holders[place] for hold in self._parts_on(record, place))
         return tuple(sorted(found))
 
     def some_hold_on(self, place: CopyId | GroupId) -> HoldId:
