@@ -131,7 +131,7 @@ def watermarks(turn: Turn, place: NodeName) -> tuple[int, int]:
 def overflows(turn: Turn, place: NodeName) -> bool:
     """Is this a node whose victims move to a shared store?"""
     state, config = turn.state, turn.config
-    node = state.nodes.get(place)
+    node = state.nodes.get(place) if config.stores else None
     return config.spill and node is not None and any(store.overflow and store.name in node.stores for store in config.stores)
 
 

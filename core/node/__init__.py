@@ -71,7 +71,7 @@ def alarm_of(state: NodeState) -> int | None:
     """The next instant at which time alone changes something; None once fenced."""
     if state.fenced:
         return None
-    instants = [unreleased.at for unreleased in state.unreleased.values() if unreleased.at]
+    instants = [unreleased.at for unreleased in state.unreleased.values() if unreleased.at] if state.unreleased else []
     for link in state.links.values():
         if link.registered:
             instants += [link.heartbeat_at, link.inventory_at]
@@ -85,7 +85,7 @@ def alarm_of(state: NodeState) -> int | None:
         instants.append(state.read_back_at)
     elif state.scrub_at:
         instants.append(state.scrub_at)
-    return min(instants, default=None)
+    return min(instants) if instants else None
 
 
 # ---- time and the start --------------------------------------------------------------------------------------

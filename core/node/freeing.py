@@ -232,7 +232,7 @@ def step_down(turn: Turn, copy: Copy, place: Place, spare: Place, *, bad: bool =
     again = turn.allocate(copy.id, copy.spec, target)
     if again is None:
         raise InvariantViolation("CAP-1", f"the spare of {copy.id} overlaps another copy's slots")
-    turn.state.moves[copy.id] = LocalMove(copy.id, source, target, extra=bad)
+    turn.state.moves[copy.id] = LocalMove(copy.id, source, target, extra=bad, slots=copy.spec.slots)
     copy = turn.set_place(copy, evolve(spare, slots=again.slots, stage=Stage.VERIFIED))
     turn.set_place(copy, evolve(place, stage=Stage.RETIRING))
     turn.tell(TierChanged(copy.id, target), copy.id.shard)

@@ -185,6 +185,8 @@ def _beat(turn: Turn, link: Link, *, last: bool = False) -> None:
 def speak(turn: Turn) -> None:
     """At the end of a step, per shard: a heartbeat if quarantine or `short` has changed, then facts, then the inventory. So the
     inventory is never older than the facts beside it."""
+    if not (turn.inventories or turn.heartbeat or turn.has_facts):
+        return
     for link in list(turn.state.links.values()):
         due = link.shard in turn.inventories and link.registered
         if due:

@@ -284,6 +284,7 @@ class LocalMove:
     target: Tier
     extra: bool = False
     """Beside the `local_moves_max`: a spare takes over from bad bytes, or the node is to end."""
+    slots: int = 0
 
 
 @define

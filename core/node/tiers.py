@@ -46,6 +46,8 @@ def make_room(turn: Turn) -> None:
     if state.unwritten is not None:
         _write_down(turn, state.unwritten)
         return
+    if len(state.slots) == 1:
+        return
     _start_promotions(turn)
     demote(turn)
     if not state.moves:
@@ -59,7 +61,7 @@ def _may_move(turn: Turn) -> bool:
         return False
     if len(state.moves) >= config.local_moves_max:
         return False
-    return sum([state.copies[copy].spec.slots for copy in state.moves]) * SLOT_BYTES < config.local_moves_bytes
+    return sum([move.slots for move in state.moves.values()]) * SLOT_BYTES < config.local_moves_bytes
 
 
 def demote(turn: Turn) -> None:
@@ -146,7 +148,7 @@ def _write_down(turn: Turn, unwritten: list[CopyId]) -> None:
 def _is_pressed(turn: Turn, room: TierRoom) -> bool:
     """Above high, or on the way from high to low. Slots that are leaving already don't press."""
     state = turn.state
-    leaving = sum(state.copies[move.copy].spec.slots for move in state.moves.values() if move.source == room.tier)
+    leaving = sum([move.slots for move in state.moves.values() if move.source is room.tier])
     staying = (state.slots[room.tier].used - leaving + _demand(turn, room.tier)) * 100
     pressed = state.pressed[room.tier]
     if staying > room.high_percent * room.slots:
@@ -254,7 +256,7 @@ def _start(turn: Turn, copy: Copy, source: Place, tier: Tier, *, extra: bool = F
     _make_way(turn, tier)
     copy_id, source_tier = copy.id, source.instance.tier
     turn.put(evolve(copy, places=(*copy.places, target)))
-    turn.state.moves[copy_id] = LocalMove(copy_id, source_tier, tier, extra)
+    turn.state.moves[copy_id] = LocalMove(copy_id, source_tier, tier, extra, copy.spec.slots)
     job = turn.begin(Kind.CLONE, copy_id, tier, ((copy_id, source_tier), (copy_id, tier)))
     turn.transfer(CloneInstance(job, source.instance, target.instance, copy.spec, copy.manifest))
     return True

@@ -31,6 +31,7 @@ class Turn:
         self.boot = boot
         self.now = now
         self.quiet = False
+        self.has_facts = False
         self.inventories: dict[int, None] = {}
         """Shards to which a full inventory leaves at the end of this step."""
         self.unknown: frozenset[CopyId] = frozenset()
@@ -53,6 +54,7 @@ class Turn:
         """A fact for the directory of `shard`; it leaves in this step's report. Before registration there is nobody to tell:
         the first inventory does."""
         if self.state.links[shard].incarnation > 0:
+            self.has_facts = True
             self._facts.setdefault(shard, []).append(fact)
 
     def reply(self, client: Peer, answer: NodeAnswer, copy: CopyId = NO_COPY) -> None:

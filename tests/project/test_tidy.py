@@ -88,6 +88,7 @@ LARGE: dict[str, str] = {
     "chaos/simulator/model.py": "all that callers may be told, and nothing else",
     "chaos/simulator/trouble.py": "all that may go wrong, one small function each",
     "loops/client.py": "the life of a call, from its submission to its result",
+    "loops/node.py": "one life of a node: recovery, its turns and its shutdown",
     "loops/directory.py": "one turn, and the ways in which a term ends",
     "pinfold/processes/cluster.py": "one cluster of processes, from its files to its end",
     "pinfold/client/__init__.py": "all calls of a connection, each of a few lines",
