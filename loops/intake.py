@@ -34,8 +34,8 @@ CLIENT_BYTES: Final = 8 * MIB
 """One client's share of the read buffers."""
 QUEUE_MAX: Final = 4_096
 """Queued reads per client."""
-RESERVATION_MS: Final = 50
-"""How long a run waits for reservations that it has overtaken."""
+PATIENCE_MS: Final = {"copy_known": 50, "has_space": 500}
+"""How long a run waits for a reservation that it has overtaken, or for a demotion, before it takes buffers and an extra copy."""
 NOTICE_MS: Final = 250
 STALL_MS: Final = 1_000
 """When the read buffers have been full and unchanged for this long, the client with the most unsent bytes loses them."""
@@ -82,7 +82,7 @@ class Intake:
                     return now is not None and not why_unwritable(now, source)[0] and now.places[0].instance == instance
 
                 return Destination(*self._dram.expose(instance, spec, write.blocks), is_reserved)
-        if check in ("copy_known", "has_space") and waited_ms < RESERVATION_MS:
+        if waited_ms < PATIENCE_MS.get(check, 0):
             return None
         while self._returned:
             self._buffered -= self._returned.popleft()
