@@ -78,7 +78,7 @@ class PinfoldL2Adapter(L2AdapterInterface):
                 "pinfold: LMCache cannot identify the weights, so models with equal names load each other's KV; "
                 "set the option revision"
             )
-        self._revision, self._engine = revision or "unidentified", check_version("LMCache", __version__, TESTED, log)
+        self._revision, self._engine = revision or "unidentified", check_version("LMCache", str(__version__), TESTED, log)
         log.info(
             "pinfold: identity: revision=%s engine=%s layout=%s PYTHONHASHSEED=%s",
             self._revision, self._engine, self._layout or "per chunk", os.environ.get("PYTHONHASHSEED"),

@@ -7,11 +7,11 @@ import platform
 from typing import Any, Final
 from uuid import uuid4
 
-from vllm import __version__
 from vllm.distributed.kv_transfer.kv_connector.utils import get_current_attn_backends
 from vllm.logger import init_logger
 from vllm.platforms import current_platform
 from vllm.v1.kv_offload.file_mapper import FileMapper
+from vllm.version import __version__
 
 from ..identity import (
     Identity,
