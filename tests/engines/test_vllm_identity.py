@@ -18,7 +18,8 @@ YARN = {"rope_type": "yarn", "factor": 4.0, "original_max_position_embeddings": 
 HALF = {"dtype": "bfloat16"}
 LORA = {"lora": ("a", 1)}
 GEMMA = {"family": "Gemma2"}
-MLA = {"family": "DeepseekV2"}
+MLA = {"family": "DeepseekV2", "compilation_config": {"custom_ops": ["none"]}}
+"""With its custom CPU kernels, vLLM disagrees with transformers on this model even without a cache."""
 FP8 = pytest.mark.skipif("avx512" not in Path("/proc/cpuinfo").read_text(), reason="vLLM's fp8 KV cache needs AVX-512")
 
 
