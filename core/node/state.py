@@ -71,8 +71,6 @@ class NodeConfig:
     """Promote a copy that is read or prefetched from a slow tier. Colder copies are demoted to make space."""
     local_moves_max: int = 32
     """Maximum concurrent moves between local tiers. A moving copy occupies both tiers until the source is released."""
-    local_moves_bytes: int = 64 << 20
-    """No further move between local tiers starts while this many bytes are moving."""
     move_retry_ms: int = 1_000
     """Delay after a failed move between local tiers."""
     fetch_chunk: int = 32
@@ -127,6 +125,8 @@ class NodeConfig:
     """Number of failed spills remembered so that a duplicate order does not retry them."""
     host: str = ""
     """A label of this host. New chains prefer nodes with the writer's label. Empty: derived from the kernel's boot ID."""
+    local_moves_bytes: int = 64 << 20
+    """No further move between local tiers starts while this many bytes are moving."""
 
     @property
     def capacity(self) -> int:

@@ -19,7 +19,7 @@ from tests.cases.switches import everywhere, wrapped, wrapped_method
 
 def overwrite_on_retry(patch: pytest.MonkeyPatch) -> None:
     """A job that is ordered again begins again, over what it has."""
-    everywhere(patch, jobs._is_known, lambda turn, copy_id: False)
+    everywhere(patch, jobs.is_known, lambda turn, copy_id: False)
 
 
 def asserts_at_completion(patch: pytest.MonkeyPatch) -> None:
