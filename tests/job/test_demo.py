@@ -15,8 +15,8 @@ from pinfold.cli import job as cli_job
 from pinfold.cli.job import _lines
 from pinfold.cli.root import root
 from pinfold.cli.shared import Given
-from pinfold.core.answers import Located, PrefixPinned, Route
-from pinfold.core.client.calls import Ask, Do, GotGroup, PutDone, PutGroup, ReadRoute
+from pinfold.core.answers import PrefixPinned, Route
+from pinfold.core.client.calls import Do, GetGroup, GotGroup, PutDone, PutGroup
 from pinfold.core.commands import PinPrefix
 from pinfold.core.errors import Refusal, WorldError
 from pinfold.core.ids import CopyId, GroupId, HoldId, NodeName, Peer, Tier
@@ -174,17 +174,16 @@ class ScriptedCaller:
         return Route(group, CopyId(0, place, 0), NodeName("n1"), Peer("tcp://n1"), Tier.DRAM, 1, b"m" * 16, 4, 4 * 4_096)
 
     def answer(self, op: Any) -> Any:
-        if isinstance(op, Ask):
-            routes = tuple(self.route(group, place) for place, group in enumerate(op.query.groups[:2]))
-            return Located(routes, ())
         if isinstance(op, Do) and isinstance(op.body, PinPrefix):
-            routes = tuple(self.route(group, place) for place, group in enumerate(op.body.groups))
-            return PrefixPinned(routes, HoldId(1, 1, 0), 1)
-        if isinstance(op, ReadRoute):
-            data = [payload(op.route.group, block, 4_096) for block in range(4)]
-            if self.spoil and op.route.copy.revision == 1:
+            assert op.body.chain
+            self.routes = {group: self.route(group, place) for place, group in enumerate(op.body.groups[:2])}
+            return PrefixPinned(tuple(self.routes.values()), HoldId(1, 1, 0), 1)
+        if isinstance(op, GetGroup):
+            route = self.routes[op.group]
+            data = [payload(op.group, block, 4_096) for block in range(4)]
+            if self.spoil and route.copy.revision == 1:
                 data[2] = data[2][:-1] + bytes([data[2][-1] ^ 1])
-            return GotGroup(op.route.group, op.route, (0, 1, 2, 3), "crc32", (0, 0, 0, 0), Tier.DRAM, None, tuple(data))
+            return GotGroup(op.group, route, (0, 1, 2, 3), "crc32", (0, 0, 0, 0), Tier.DRAM, None, tuple(data))
         if isinstance(op, PutGroup):
             return PutDone(op.spec.group, CopyId(0, 9, 0), HoldId(1, 2, 0), True)
         return None
@@ -206,7 +205,7 @@ def test_a_client_compares_every_byte_that_it_is_given(spoil: bool) -> None:
 def test_a_refusal_that_nothing_explains_is_a_problem() -> None:
     class Refusing(ScriptedCaller):
         def calls(self, ops: Sequence[Any], timeout_ms: int) -> list[Outcome]:
-            reason = "LayoutMismatch" if isinstance(ops[0], PutGroup) else "Unreachable"
+            reason = "LayoutMismatch" if ops and isinstance(ops[0], PutGroup) else "Unreachable"
             return [Outcome(None, Refusal(reason), True, 1_000) for _ in ops]
 
     client = ReplayingClient(ClientJob("", "c", "n1", 0, "", 1, 4, 4_096), list(generate(1, 1)), Refusing(False))  # type: ignore[arg-type]
@@ -247,7 +246,7 @@ def test_who_waits_for_progress_is_let_go_when_the_run_ends() -> None:
 
 def test_a_capacity_is_spread_over_nodes_and_tiers_and_the_store_is_half_of_it() -> None:
     room = Room.for_capacity(900, 4)
-    assert room == Room(dram=100 + 8, ssd=200, store=450)
+    assert room == Room(dram=100 + 4, ssd=200, store=450)
     small = Room.for_capacity(1, 16)
     assert small.dram + small.ssd >= 4 * 16
 
