@@ -122,6 +122,8 @@ class RecordCodec:
         wanted = self._versions[table]
         while version != wanted:
             migration = self._migrations.get((table, version))
+            if migration is None and version == 2 and self._schema == RECORD_TYPES:
+                raise StoreVersion("the records were written by an older pinfold (version 2): run `pinfold migrate --data DIR`")
             if migration is None:
                 whose = "an older" if version < wanted else "a newer"
                 raise StoreVersion(

@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple, NewType, cast
 from attrs import define, field
 
 from .errors import InvariantViolation
+from .plain import added
 
 NodeName = NewType("NodeName", str)
 """The configured name of a node or shared store."""
@@ -203,6 +204,9 @@ class Layout:
     dtype: str = field(default="uint8", converter=_name_of_dtype)
     shape: tuple[int, ...] = field(default=(), converter=_shape)
     order: str = field(default="C", converter=_text)
+    block_bytes: int = added(4096)
+    """Deprecated, like `checksum`: a value other than the default only makes the key distinct."""
+    checksum: str = added("crc32")
 
 
 @define(unsafe_hash=True)
@@ -242,6 +246,8 @@ def group_id(key: Key) -> GroupId:
     digest = _family(
         key.tenant, key.model, key.model_revision, key.layers, key.heads, layout.dtype, layout.shape, layout.order
     ).copy()
+    if layout.block_bytes != 4096 or layout.checksum != "crc32":
+        digest.update(ascii((_integer(layout.block_bytes), _text(layout.checksum))).encode("ascii"))
     digest.update(ascii((key.prefix, key.blocks, key.tokens, key.root)).encode("ascii"))
     return GroupId(_chain(key.root or key.prefix) + digest.digest())
 
@@ -261,10 +267,10 @@ def shard_of(group: GroupId, shards: int) -> int:
     return int.from_bytes(group[:2], "big") * shards >> 16
 
 
-def manifest_hash(checksum: str, sizes: tuple[int, ...], checksums: tuple[int, ...]) -> bytes:
+def manifest_hash(checksum: str | Layout, sizes: tuple[int, ...], checksums: tuple[int, ...]) -> bytes:
     """Return the 16-byte manifest hash of a sealed copy, computed from the checksum algorithm and each block's size and
-    checksum."""
-    text = ascii((checksum, sizes, checksums))
+    checksum. Naming the algorithm by a `Layout` is deprecated."""
+    text = ascii((checksum if isinstance(checksum, str) else checksum.checksum, sizes, checksums))
     return blake2b(text.encode("ascii"), digest_size=16, person=b"pinfold-manif-2").digest()
 
 

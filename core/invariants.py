@@ -8,6 +8,7 @@ from typing import Final
 from attrs import define
 
 from .directory import invariants as d
+from .directory.invariants import check_all as check_all
 from .node.invariants import NODE_INVARIANTS
 
 

@@ -9,6 +9,7 @@ storage tiers, `pinfold.transport` the networking, and `pinfold.packing` the ser
 
 from typing import TYPE_CHECKING
 
+from . import moved as _moved  # noqa: F401  installs the old import paths
 from .core.answers import (
     Awaited,
     CommandCancelled,

@@ -86,7 +86,7 @@ def moves(cast: Cast, script: Script, site: ActorSite) -> Iterator[Move]:
         yield _step(cast, site, later, Tick(), (name, "times out"), QUIET)
     if caller.running is not None:
         if caller.running.is_async:
-            yield _step(cast, site, caller, CancelCall(site.line), (name, "cancels"), FREE)
+            yield _step(cast, site, caller, CancelCall(str(site.line)), (name, "cancels"), FREE)
         return
     for one in script[site.line]:
         label = (name, one.verb, *filter(None, (one.group, one.place, one.flag)))
@@ -98,7 +98,7 @@ def moves(cast: Cast, script: Script, site: ActorSite) -> Iterator[Move]:
             yield Move(label, FREE, following)
         else:
             calling = evolve(caller, running=one, kept=caller.kept[one.verb == "unpin" :])
-            yield _step(cast, following, calling, Call(following.line, _operation(cast, site, one)), label, FREE)
+            yield _step(cast, following, calling, Call(str(following.line), _operation(cast, site, one)), label, FREE)
 
 
 def _operation(cast: Cast, site: ActorSite, one: Instruction) -> Op:
@@ -118,7 +118,7 @@ def _step(cast: Cast, site: ActorSite, caller: Caller, event: Any, label: tuple[
     for finding in audit(after.machine.state, after.machine.config):
         after.violation = ("ANSWER-1", finding)
     for reply in ready.reply:
-        if after.running is None or reply.target != site.line:
+        if after.running is None or reply.target != str(site.line):
             after.violation = ("ANSWER-1", f"call {reply.target} completed twice")
         else:
             _complete(cast, site, after, after.running, reply.message)

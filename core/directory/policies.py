@@ -284,6 +284,7 @@ PLACEMENTS: Final[dict[str, Placement]] = {
     "least_loaded": least_loaded,
     "power_of_two": power_of_two,
     "locality": locality,
+    "cost": least_loaded,  # deprecated
 }
 """The same for placement."""
 

@@ -127,6 +127,8 @@ class NodeConfig:
     """A label of this host. New chains prefer nodes with the writer's label. Empty: derived from the kernel's boot ID."""
     local_moves_bytes: int = 64 << 20
     """No further move between local tiers starts while this many bytes are moving."""
+    block_bytes: int = 0
+    """Deprecated, and without effect: a node takes blocks of any size."""
 
     @property
     def capacity(self) -> int:

@@ -24,6 +24,7 @@ MODULES: Final = {
     "look": ("status", "top", "watch", "explain"),
     "doctor": ("doctor", "config"),
     "backups": ("backup", "restore"),
+    "migrate": ("migrate",),
     "keys": ("keys",),
     "job": ("demo", "replay", "soak"),
     "plan": ("plan",),
@@ -35,7 +36,7 @@ MODULES: Final = {
 HEADINGS: Final = {
     "serve": "Server", "data": "Data", "holds": "Pinning", "moves": "Placement", "look": "Monitoring",
     "doctor": "Administration", "backups": "Administration", "keys": "Administration", "job": "Workload",
-    "plan": "Workload",
+    "plan": "Workload", "migrate": "Administration",
     "checks": "Verification", "learn": "Verification",
 }  # fmt: skip
 """The section of `pinfold --help` that lists each module's commands."""

@@ -267,9 +267,12 @@ class Connection(Base):
 
     def get_cache(
         self, group: Group, *, policy: MovePolicy = MovePolicy.SOURCE, near: str = "", blocks: Sequence[int] = (),
-        request: str = "", keep_pin: bool = False, timeout_ms: int = 0,
+        request: str = "", keep_pin: bool = False, timeout_ms: int = 0, layout: object = None, sizes: object = None,
     ) -> GotGroup:  # fmt: skip
-        """Read a group, or only the block indexes in `blocks`, and verify the checksums. A cache miss raises `CallFailed`."""
+        """Read a group, or only the block indexes in `blocks`, and verify the checksums. A cache miss raises `CallFailed`.
+
+        `layout` and `sizes` are deprecated: verification no longer needs them.
+        """
         request_ = calls.get(group, policy=policy, near=near, blocks=blocks, request=request, keep_pin=keep_pin)
         return self._run(request_, timeout_ms)
 
@@ -466,8 +469,8 @@ class Connection(Base):
 
     # ---- places ------------------------------------------------------------------------------------------------
 
-    def read(self, route: a.Route, *, blocks: Sequence[int] = (), timeout_ms: int = 0) -> GotGroup:
-        """Read using the route of a pin. A stale route fails with `StaleCopy`: pin the group again."""
+    def read(self, route: a.Route, *, blocks: Sequence[int] = (), timeout_ms: int = 0, layout: object = None) -> GotGroup:
+        """Read using the route of a pin. A stale route fails with `StaleCopy`: pin the group again. `layout` is deprecated."""
         return self._run(calls.read(route, blocks), timeout_ms)
 
     def locate(

@@ -201,7 +201,7 @@ class AsyncConnection(Base):
 
     async def get_cache(
         self, group: Group, *, policy: MovePolicy = MovePolicy.SOURCE, near: str = "", blocks: Sequence[int] = (),
-        request: str = "", keep_pin: bool = False, timeout_ms: int = 0,
+        request: str = "", keep_pin: bool = False, timeout_ms: int = 0, layout: object = None, sizes: object = None,
     ) -> GotGroup:  # fmt: skip
         request_ = calls.get(group, policy=policy, near=near, blocks=blocks, request=request, keep_pin=keep_pin)
         return await self._run(request_, timeout_ms)
@@ -323,7 +323,7 @@ class AsyncConnection(Base):
 
     # ---- places ------------------------------------------------------------------------------------------------
 
-    async def read(self, route: a.Route, *, blocks: Sequence[int] = (), timeout_ms: int = 0) -> GotGroup:
+    async def read(self, route: a.Route, *, blocks: Sequence[int] = (), timeout_ms: int = 0, layout: object = None) -> GotGroup:
         return await self._run(calls.read(route, blocks), timeout_ms)
 
     async def locate(

@@ -158,6 +158,7 @@ class NodeSettings:
     )
     workers: int = _key(Kind.COUNT, 2, "threads for SSD and shared store I/O", low=1, high=256)
     work_max: int = _key(Kind.COUNT, 1_024, "maximum queued or running storage I/O operations", low=1, high=1_000_000)
+    group_slots: int = _key(Kind.COUNT, 0, "Deprecated: `node.group` as a number of blocks of `blocks.bytes`.")
 
 
 @define(frozen=True)
@@ -230,7 +231,8 @@ class Settings:
         )
         directories = tuple(Peer(endpoint) for endpoint in node.directories)
         stores = tuple(NodeName(name) for name in self.stores)
-        limits = {"group_slots": largest_group(node.group_bytes, rooms), "owners": (), "tenant": node.tenant, **self.node_limits}
+        group_bytes = node.group_bytes or node.group_slots * self.blocks.bytes
+        limits = {"group_slots": largest_group(group_bytes, rooms), "owners": (), "tenant": node.tenant, **self.node_limits}
         limits["host"] = limits.get("host") or host_label()
         return NodeConfig(NodeName(node.name), address, directories, rooms, stores, **limits)
 
@@ -289,7 +291,7 @@ LIMITS: Final[dict[str, type]] = {"directory": DirectoryConfig, "node": NodeConf
 """The machines' own configuration, of which every field is a key, but for those that the process fills in."""
 
 FILLED_IN: Final = frozenset({
-    "stores", "quotas", "name", "address", "directories", "tiers", "group_slots", "owners", "tenant",
+    "stores", "quotas", "name", "address", "directories", "tiers", "group_slots", "block_bytes", "owners", "tenant",
     "client", "boot", "breaker", "session_name", "join_session", "keep_session",
 })  # fmt: skip
 

@@ -1,0 +1,174 @@
+"""Converts data of the first release (record format 2, block file format 1). No other module knows these formats.
+
+Every converted file is first written to a staging folder beside its original. Only when all have succeeded do they replace
+their originals, each by one rename, so a run that is interrupted there is completed by the next one.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import struct
+import time
+import zlib
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any, Final
+
+from .backends import blockfile, lmdb_place, ssd
+from .backends.base import StoreIdentity, StoreVersion
+from .backends.checksums import best, checksum
+from .backends.lmdb import LmdbStore
+from .backends.locks import WriterLock
+from .core import effects
+from .core.commands import Spec
+from .core.directory import Directory, restoring
+from .core.directory.state import FORMAT, RECORD_TYPES, DirectoryConfig, GroupRecord, Meta, Node
+from .core.driver import Outcome
+from .core.errors import WorldError
+from .core.evolve import evolve
+from .core.ids import AUTHORITATIVE, NO_COPY, REMOTE, CopyId, GroupId, group_id, manifest_hash
+from .core.plain import pack, unpack
+
+STAGING: Final = ".migrating"
+PREAMBLE: Final = struct.Struct("<8sHHIIIQ")
+NODE_FIELDS: Final = 8
+"""The later fields of a node's record counted blocks. Its next registration reports them again."""
+Tables = dict[str, dict[Any, Any]]
+
+
+class CannotMigrate(WorldError):
+    """`pinfold migrate` cannot convert the data. The original is unchanged."""
+
+    exit_code = 2
+
+
+def migrate(data: Path) -> tuple[int, int]:
+    """Convert everything below `data`. Returns the numbers of block files and of metadata stores converted."""
+    paths = [Path(folder, name) for folder, _, names in os.walk(data, followlinks=True) for name in sorted(names)]
+    for lock in [path for path in paths if path.name in (lmdb_place.LOCK_NAME, ssd.LOCK_NAME) and WriterLock.is_held(path)]:
+        raise CannotMigrate(f"{lock.parent} is in use: stop the cluster first")
+    paths = [path for path in paths if path.parent.name != STAGING]
+    paths = list(dict.fromkeys([path.resolve() for path in paths if path.suffix == ".blocks" or path.name == "data.mdb"]))
+    with ExitStack() as cleanup:
+        for folder in {path.parent / STAGING for path in paths}:
+            shutil.rmtree(folder, ignore_errors=True)
+            cleanup.callback(shutil.rmtree, folder, ignore_errors=True)
+        try:
+            files, stores = _stage(paths)
+        except OSError as error:
+            raise CannotMigrate(f"cannot convert {data}: {error}. Nothing was changed") from error
+        for path in (*files, *stores):
+            _staged(path).replace(path)
+        for folder in {path.parent for path in paths}:
+            descriptor = os.open(folder, os.O_RDONLY)
+            cleanup.callback(os.close, descriptor)
+            os.fsync(descriptor)
+    return len(files), len(stores)
+
+
+def _staged(path: Path) -> Path:
+    return path.parent / STAGING / path.name
+
+
+def _stage(paths: list[Path]) -> tuple[list[Path], list[Path]]:
+    headers = {path: header for path in paths if path.suffix == ".blocks" and (header := _header(path))}
+    stores = {path: found for path in paths if path.suffix == ".mdb" and (found := _records(path.parent))}
+    specs = [header["spec"] for header in headers.values()]
+    specs += [record[0][1] for _, tables in stores.values() for record in tables[effects.GROUPS].values()]
+    ids = _new_ids([_spec(spec) for spec in specs])
+    converted = dict([_convert_file(path, header, ids) for path, header in headers.items()])
+    for path, (identity, tables) in stores.items():
+        _convert_store(path, identity, tables, converted)
+    for path in (*headers, *stores):
+        shutil.copymode(path, _staged(path))
+        if os.geteuid() == 0:
+            os.chown(_staged(path), path.stat().st_uid, path.stat().st_gid)
+    return list(headers), list(stores)
+
+
+def _spec(old: Any) -> Spec:
+    """Today's spec also has the key's `root` and a `checksum`."""
+    return unpack(Spec, [old[0], [*old[1], ""], *old[2:], best()])
+
+
+def _new_ids(specs: list[Spec]) -> dict[GroupId | None, GroupId]:
+    old: dict[GroupId, GroupId] = {}
+    for spec in specs:
+        if old.setdefault(group_id(spec.key), spec.group) != spec.group:
+            raise CannotMigrate(f"two groups would both have the key {spec.key}: evict {spec.group.hex()} with the old release")
+    return {before: after for after, before in old.items()}
+
+
+def _damaged(path: Path) -> CannotMigrate:
+    return CannotMigrate(f"{path} is corrupt: delete it and run the command again. Nothing was changed")
+
+
+def _header(path: Path) -> dict[str, Any] | None:
+    """The header of a block file of format 1; None for another format."""
+    with path.open("rb") as file:
+        magic, version, _, offset, length, expected, size = PREAMBLE.unpack(file.read(PREAMBLE.size).ljust(PREAMBLE.size))
+        if magic != blockfile.MAGIC or version != 1:
+            return None
+        rest = file.read(max(0, min(offset, blockfile.HEADER_BYTES_MAX) - PREAMBLE.size))
+    if zlib.crc32(PREAMBLE.pack(magic, version, 0, offset, length, 0, size) + rest) != expected:
+        raise _damaged(path)
+    header = json.loads(rest[:length], object_hook=lambda value: bytes.fromhex(value["hex"]) if "hex" in value else value)
+    return {**header, "offset": offset}
+
+
+def _convert_file(path: Path, header: dict[str, Any], ids: dict[GroupId | None, GroupId]) -> tuple[CopyId, tuple[Spec, bytes]]:
+    """Verify the blocks, and checksum them as a put does today, so that putting the same data again succeeds."""
+    copy, old = CopyId(*header["copy"]), _spec(header["spec"])
+    spec = evolve(old, group=ids[old.group], parent=ids.get(old.parent))
+    _staged(path).parent.mkdir(mode=0o700, exist_ok=True)
+    with path.open("rb") as source, _staged(path).open("wb") as target:
+        source.seek(header["offset"])
+        target.seek(blockfile.geometry(copy, spec).data_offset)
+        sums = []
+        for size, expected in zip(spec.sizes, header["checksums"], strict=True):
+            block = source.read(size)
+            if checksum(spec.key.layout.checksum)(block) != expected:
+                raise _damaged(path)
+            sums.append(checksum(spec.checksum)(block))
+            target.write(block)
+        manifest = manifest_hash(spec.checksum, spec.sizes, tuple(sums))
+        target.seek(0)
+        target.write(blockfile.encode(copy, spec, sums, manifest))
+        target.flush()
+        os.fsync(target.fileno())
+    return copy, (spec, manifest)
+
+
+def _records(folder: Path) -> tuple[StoreIdentity, Tables] | None:
+    """The plain records of a store of format 2; None for another format."""
+    try:
+        with LmdbStore(folder, dict.fromkeys(RECORD_TYPES, tuple), readonly=True, versions=2) as store:
+            tables = store.load()
+            return (store.identity, tables) if tables[effects.META] else None
+    except StoreVersion:
+        return None
+
+
+def _convert_store(path: Path, identity: StoreIdentity, old: Tables, files: dict[CopyId, tuple[Spec, bytes]]) -> None:
+    """As after a restore, nodes and shared stores report their groups. Objects converted in this run are recorded at once."""
+    nodes = {name: unpack(Node, [*record[:NODE_FIELDS], 0]) for name, record in old[effects.NODES].items()}
+    tables: Tables = {effects.META: {effects.META: Meta(*old[effects.META][effects.META])}, effects.NODES: nodes}
+    groups = tables[effects.GROUPS] = {}
+    for (old_id, old_spec, *rest), copies in old[effects.GROUPS].values():
+        record = unpack(GroupRecord, [[old_id, pack(_spec(old_spec)), *rest], copies])
+        for copy in [copy for copy in record.copies if copy.store and copy.role is AUTHORITATIVE and copy.id in files]:
+            spec, manifest = files[copy.id]
+            group = evolve(record.group, id=spec.group, spec=spec, manifest=manifest)
+            group = evolve(group, state=REMOTE, target=NO_COPY, source=NO_COPY)
+            groups[spec.group] = GroupRecord(group, (evolve(copy, slots=spec.slots),))
+    directory = Directory(DirectoryConfig(), Directory.load(tables))
+    writes = directory.restore(0, restoring.beyond(int(time.time())), cluster=identity.store_id).persist
+    folder = _staged(path).parent
+    with LmdbStore(
+        folder, RECORD_TYPES, owner=identity.owner, shard=identity.shard, store_id=identity.store_id, versions=FORMAT
+    ) as store:
+        store.fence(directory.state.meta.term)
+        if store.commit(writes) is not Outcome.DONE:
+            raise CannotMigrate(f"cannot write the metadata: {store.failure}. Nothing was changed")

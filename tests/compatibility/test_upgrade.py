@@ -1,0 +1,77 @@
+"""The procedures of docs/operations/upgrades.md, under a client that keeps running."""
+
+import json
+import os
+import subprocess
+import sys
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from pinfold.processes.cluster import ClusterOptions, LocalCluster
+
+pytestmark = pytest.mark.processes
+ROOT = Path(__file__).parents[2]
+ENGINE = """
+import itertools, select, sys, pinfold
+
+def group(number):
+    return pinfold.Key("t", "m", "r", pinfold.Layout(), str(number), 1), [number.to_bytes(4) * 65536]
+
+with pinfold.connect(sys.argv[1], timeout_ms=60_000, lease_ms=120_000) as cache:
+    cache.put_many(map(group, range(100)))
+    hold = cache.pin_cache(group(0)[0]).hold
+    print("loaded", flush=True)
+    for number in itertools.count(100):
+        try:
+            cache.put_cache(*group(number))
+        except pinfold.CallFailed:
+            continue
+        finally:
+            stop = select.select([sys.stdin], [], [], 0.1)[0]
+        if stop:
+            break
+    for key, blocks in map(group, [*range(100), number]):
+        assert bytes(cache.get_cache(key).data[0]) == blocks[0]
+    cache.unpin_cache(hold)
+    print("kept", flush=True)
+"""
+
+
+@contextmanager
+def python(tree, *words):
+    command, environment = [sys.executable, "-P", *map(str, words)], {**os.environ, "PYTHONPATH": str(tree)}
+    with subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            yield process
+        finally:
+            process.terminate()
+
+
+def test_a_loaded_cluster_of_0eaf924_upgrades_under_its_client(tmp_path):
+    archive = subprocess.run(["git", "archive", "0eaf924"], cwd=ROOT, capture_output=True, check=False)
+    if archive.returncode:
+        pytest.skip("release 0eaf924 is not in this checkout's git history")
+    subprocess.run(["tar", "-xC", tmp_path], input=archive.stdout, check=True)
+    up = ("-m", "pinfold", "up", "--json", "--nodes", 2, "--dram", "8MiB", "--ssd", "1GiB", "--data", tmp_path / "data")
+    with python(tmp_path, *up) as old:
+        endpoint = json.loads(old.stdout.readline())["endpoint"]
+        with python(tmp_path, "-c", ENGINE, endpoint) as engine:
+            assert engine.stdout.readline() == "loaded\n"
+            old.terminate()
+            assert old.wait() == 0
+            with python(ROOT, *up, "--bind", endpoint) as new:
+                assert json.loads(new.stdout.readline())["endpoint"] == endpoint
+                assert engine.communicate("", timeout=120)[0] == "kept\n"
+
+
+def test_servers_restart_one_at_a_time_under_a_client():
+    options = ClusterOptions(("n1", "n2"), values={"node.dram": "8MiB"})
+    with LocalCluster(options) as cluster, python(ROOT, "-c", ENGINE, cluster.endpoint) as engine:
+        assert engine.stdout.readline() == "loaded\n"
+        for name in ("n1", "directory", "n2"):
+            assert cluster.terminate(name) == 0
+            cluster.start_again(name)
+            cluster.wait_ready()
+        assert engine.communicate("", timeout=120)[0] == "kept\n"
