@@ -350,6 +350,8 @@ def had_room(turn: Turn, work: Work) -> None:
         written = _size(turn, work)
         if copy is not None and work.blocks:
             written = slots_of(tuple([copy.spec.sizes[block] for block in work.blocks]))
+        if work.tier is not turn.config.tiers[0].tier:
+            written = 0  # reusing freed space proves nothing, and `hope_for_room` retries this tier
         _set(turn, work.tier, min(short - written, slots.room - slots.spare))
 
 

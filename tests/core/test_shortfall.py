@@ -110,6 +110,21 @@ def test_a_node_smaller_than_its_largest_group_reports_what_it_can_hold():
     assert world.node.config.capacity - told(world)[-1] == 17  # 16 in DRAM and 2 on disk, less the scaled reserve
 
 
+def test_reusing_freed_disk_space_keeps_the_shortfall():
+    world = NodeWorld(config_of(ssd=40))
+    world.register()
+    for number in (1, 2, 3):
+        world.put(copy_id(number), "g", tier=Tier.SSD)
+    world.reserve(copy_id(4), "g", tier=Tier.SSD)
+    world.step(write_of(copy_id(4), "g"))
+    world.fail(world.work(StoreBlocks), Reason.NO_SPACE)
+    for number in (1, 4):
+        world.order(orders.Free(copy_id(number)))
+    world.complete_all()
+    world.put(copy_id(5), "g", tier=Tier.SSD)
+    assert short_of(world) == 40 - 6
+
+
 def test_a_move_between_tiers_finds_out_too() -> None:
     """Room on the disk is short, the slab is not: each tier for itself."""
     world = with_a_full_disk()
