@@ -21,7 +21,7 @@ MUTANT_FLAGS ?=
 MUTATION_FLAGS ?=
 FIND_FLAGS ?=
 
-.PHONY: setup newest demo soak test torch gpu engines lint types explore check check-full prove spec mutants mutants-full mutation find bench play reference docs release clean
+.PHONY: setup newest demo soak test torch transformers demo-transformers gpu engines lint types explore check check-full prove spec mutants mutants-full mutation find bench play reference docs release clean
 
 setup: $(STAMP)
 
@@ -63,9 +63,23 @@ torch: $(STAMP)
 	elif $(BIN)/python -m pip install --dry-run --quiet --no-deps --report - torch==2.13.0 2>/dev/null | grep -q '+cpu"'; \
 	then $(PIP) torch==2.13.0; else echo "no CPU build of torch found: tests that need it will be skipped"; fi
 
-# Needs a GPU: the HBM tier and transformer tests, and the time-to-first-token benchmark.
+# transformers, PEFT and a 270 MB model. PEFT depends on torch, so without this check pip could fetch the CUDA build.
+transformers: torch
+	@$(BIN)/python -c 'import torch' 2>/dev/null || { echo "Install torch first into $(VENV): PyTorch's installation guide lists the builds." >&2; exit 1; }
+	$(PIP) --no-build-isolation --editable '.[transformers]' transformers==5.27.1 peft==0.22.0
+	HF_HUB_DISABLE_TELEMETRY=1 $(BIN)/python -c "from huggingface_hub import snapshot_download as get; \
+	get('HuggingFaceTB/SmolLM2-135M-Instruct', allow_patterns=['*.json', '*.txt', 'model.safetensors'])"
+
+# The README's example with a 900-token prompt, timed (docs/engines/transformers.md).
+demo-transformers: transformers
+	$(BIN)/python -m benchmarks.transformers_prefix
+
+# Needs a GPU: the CUDA, HBM tier and transformer tests, and the time-to-first-token benchmark.
 gpu: $(STAMP)
-	PINFOLD_DEVICE=cuda $(BIN)/python -m pytest tests/backends/test_tier_hbm.py tests/api/test_transformer.py $(PYTEST_FLAGS)
+	@$(BIN)/python -c 'import torch; assert torch.cuda.is_available()' 2>/dev/null || { \
+	  echo "make gpu needs a GPU and a CUDA build of torch in $(VENV)." >&2; exit 1; }
+	PINFOLD_DEVICE=cuda $(BIN)/python -m pytest tests/backends/test_tier_hbm.py tests/api/test_transformer.py \
+	  tests/api/test_cuda.py tests/api/test_tensors.py tests/api/test_transformers_adapter.py $(PYTEST_FLAGS)
 	PINFOLD_DEVICE=cuda $(BIN)/python -m benchmarks first_token --write docs/performance.md
 
 # Test real inference engines in a separate environment (4 GB). TORCH_INDEX: a package index with CPU builds of torch.
@@ -102,7 +116,7 @@ spec: $(STAMP)
 
 # Run each mutant against its two fastest known killers (mutants-full: against every check). Then remove each guard of the
 # I/O layer, and reintroduce each fixed bug, to confirm that its test fails (specs/mutants.md).
-mutants: $(STAMP)
+mutants: torch
 	$(BIN)/python -m tests.mutants $(MUTANT_FLAGS)
 	$(BIN)/python -m tests.mutation.guards
 

@@ -21,6 +21,7 @@ nav:
       - docs/install.md
       - docs/architecture.md
       - docs/client.md
+      - docs/gpu.md
       - docs/embedding.md
       - docs/backends.md
       - docs/workloads.md
@@ -32,6 +33,7 @@ nav:
       - docs/engines/vllm.md
       - docs/engines/lmcache.md
       - docs/engines/sglang.md
+      - docs/engines/transformers.md
       - docs/engines/identity.md
       - docs/engines/weight-updates.md
   - Operations:

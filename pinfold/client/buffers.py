@@ -134,6 +134,8 @@ class Target:
         self._late = [block for block in self.blocks if block.is_torch and block.view is None]
         late = [part for block in self._late for part in block.parts]
         self.streams: Any = _tensors().Streams(late) if late else None
+        self.is_staged = bool(late)
+        """Whether results omit `data`. Views would keep the staging memory from being reused for the next group."""
         self.is_on_device = not all(part.is_cpu for part in late)
         self._staged: dict[Block, Any] = {}
 

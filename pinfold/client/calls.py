@@ -112,7 +112,7 @@ def get_into(group: Group, buffer: Any, near: str) -> Request[GotGroup]:
             raise ValueError(why)
         landed = target.land([[block] for block in data])
         target.finish()
-        return evolve(got, data=() if target.is_on_device else landed)
+        return evolve(got, data=() if target.is_staged else landed)
 
     return Request(request.op, finish, heavy=True, target=target)
 

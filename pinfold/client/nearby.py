@@ -45,8 +45,8 @@ class Nearby:
         found = self._read(request.op, partial(_copied, request.target))
         if found is not None and request.target is not None:
             request.target.finish()
-            if request.target.is_on_device:
-                found[0].data = ()  # results must not keep pinned memory
+            if request.target.is_staged:
+                found[0].data = ()
         return cast(T | None, found and found[0])
 
     def _from_device(self, op: GetGroup, target: Target) -> GotGroup | None:

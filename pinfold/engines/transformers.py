@@ -182,14 +182,22 @@ class PrefixCache:
         count = self._cache.find_prefix(chain)
         if not count:
             return 0
-        length = count * self._chunk
-        layers = [[each.new_empty((*each.shape[:2], length, each.shape[3])) for each in pair] for pair in known.layers]
-        count = len(self._cache.load_prefix(chain[:count], self._chunks(layers)))
+        layers, buffers = self._allocate(known, count * self._chunk)
+        count = len(self._cache.load_prefix(chain[:count], buffers))
         self.cached_tokens = length = min(count * self._chunk, prompt_tokens - 1)  # the last token yields the first logits
         for layer, empty, (keys, values) in zip(past.layers, known.layers, layers, strict=True):
             layer.update(*empty)  # initializes the layer; passing the data would copy it
             layer.keys, layer.values = keys[:, :, :length], values[:, :, :length]
         return count
+
+    def _allocate(self, known: _Model, length: int) -> tuple[Any, Any]:
+        """KV tensors by layer, and views of them by chunk. Uniform layers share a tensor, so that a chunk takes one copy."""
+        if len({(each.shape, each.dtype, each.device) for pair in known.layers for each in pair}) == 1:
+            first = known.layers[0][0]
+            whole = first.new_empty((len(known.layers), 2, *first.shape[:2], length, first.shape[3]))
+            return whole, whole.view(torch.uint8).split(self._chunk, dim=-2)
+        layers = [[each.new_empty((*each.shape[:2], length, each.shape[3])) for each in pair] for pair in known.layers]
+        return layers, self._chunks(layers)
 
     def _store(self, chain: list[Key], start: int, past: Any) -> None:
         layers = [[layer.keys.contiguous(), layer.values.contiguous()] for layer in past.layers]

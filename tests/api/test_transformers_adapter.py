@@ -2,6 +2,7 @@
 
 from importlib import import_module
 from importlib.util import find_spec
+from pathlib import Path
 
 import pytest
 
@@ -74,6 +75,12 @@ def test_longest_cached_prefix_is_loaded(cache, kind, caplog):
     assert warnings(caplog) == []
 
 
+def test_keys_and_values_of_different_shapes(cache):
+    model = tiny("deepseek_v3", num_key_value_heads=4, q_lora_rank=8, kv_lora_rank=8)
+    cached = wrap(model, cache)
+    assert [hits(cached), hits(cached)] == [0, 128]
+
+
 def test_hit_computes_only_the_rest(cache, monkeypatch):
     cached, lengths = wrap(tiny(), cache), []
     embedding = cached.model.get_input_embeddings()
@@ -138,6 +145,28 @@ def test_each_adapter_has_its_own_prefixes(cache):
         assert [hits(cached), hits(cached)] == [0, 128]
     model.merge_adapter()
     assert [hits(cached), hits(cached)] == [0, 128]
+
+
+@pytest.mark.parametrize(("name", "fault", "test"), [
+    ("SWITCHES", (), test_each_adapter_has_its_own_prefixes), ("_stamp", id, test_changed_weights_miss),
+])  # fmt: skip
+def test_incomplete_fingerprint_is_caught(cache, monkeypatch, name, fault, test):
+    monkeypatch.setattr(import_module("pinfold.engines.live_weights"), name, fault)
+    with pytest.raises(AssertionError):
+        test(cache)
+
+
+def test_readme_example_hits_on_its_second_run(tmp_path, monkeypatch, capsys):
+    program = (Path(__file__).parents[2] / "README.md").read_text(encoding="utf-8").split("```python\n")[1].partition("```")[0]
+    name = "HuggingFaceTB/SmolLM2-135M-Instruct"
+    weights = import_module("huggingface_hub").try_to_load_from_cache(name, "model.safetensors")
+    if not isinstance(weights, str):
+        pytest.skip(f"needs {name}: make transformers")
+    monkeypatch.chdir(tmp_path)
+    for _ in range(2):
+        exec(program.replace(name, str(Path(weights).parent)), {})  # noqa: S102
+    cold, warm = [line.split(" ", 1) for line in capsys.readouterr().out.splitlines()]
+    assert (cold[0], warm[0], warm[1]) == ("0", "128", cold[1])
 
 
 @pytest.mark.parametrize("options", [

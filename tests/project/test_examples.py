@@ -27,8 +27,8 @@ def test_embedding_example_ends_with_every_invariant_holding() -> None:
     assert "evict: Pinned" in ran.stdout
 
 
-def test_readme_quick_start_runs() -> None:
-    program = (ROOT / "README.md").read_text(encoding="utf-8").split("```python\n")[1].partition("```")[0]
+def test_first_client_example_runs() -> None:
+    program = (ROOT / "docs" / "client.md").read_text(encoding="utf-8").split("```python\n")[1].partition("```")[0]
     assert "assert " in program
     exec(program, {})  # noqa: S102  it is our own page
 
