@@ -21,7 +21,7 @@ from ..effects import CloneInstance
 from ..errors import InvariantViolation
 from ..events import EndAsked, InstanceCloned, TierWithdrawn, WorkFailed
 from ..evolve import evolve
-from ..ids import SLOT_BYTES, CopyId, Reason, Tier, slots_of
+from ..ids import SLOT_BYTES, CopyId, Reason, Tier
 from ..orders import Prefetch
 from ..reports import Condition, TierChanged
 from .allocator import count_of, give
@@ -92,8 +92,7 @@ def end_asked(turn: Turn, _event: EndAsked) -> None:
     """From now on copies go to files only, the hottest first; asked twice, it is done once. A medium that was short is tried
     again: a wrong guess costs bytes now."""
     if turn.state.unwritten is None:
-        for tier in tuple(turn.state.short):
-            _set(turn, tier, 0)
+        hope_for_room(turn)
         turn.state.unwritten = in_memory_alone(turn.state)
     else:
         turn.drop()
@@ -334,25 +333,17 @@ def fell_short(turn: Turn, work: Work) -> None:
 
 
 def hope_for_room(turn: Turn) -> None:
-    """Media below the fastest one that were short are tried again. What the directory gives a node that is short may all lie in
-    its memory, and then nothing is ever written below. The fastest is offered again up to the largest group."""
-    for room in turn.config.tiers[1:]:
-        _set(turn, room.tier, 0)
-    for tier, short in tuple(turn.state.short.items()):
-        _set(turn, tier, short, leave=turn.config.group_slots)
+    """Offer the configured capacity again: only a write can show that a full medium has space now."""
+    for tier in tuple(turn.state.short):
+        _set(turn, tier, 0)
 
 
 def had_room(turn: Turn, work: Work) -> None:
-    """Byte work has found room in its tier's medium."""
+    """A write succeeded, so the medium holds at least what is in use."""
     short = turn.state.short.get(work.tier, 0)
     if short:
-        slots, copy = turn.state.slots[work.tier], turn.state.copies.get(work.copy)
-        written = _size(turn, work)
-        if copy is not None and work.blocks:
-            written = slots_of(tuple([copy.spec.sizes[block] for block in work.blocks]))
-        if work.tier is not turn.config.tiers[0].tier:
-            written = 0  # reusing freed space proves nothing, and `hope_for_room` retries this tier
-        _set(turn, work.tier, min(short - written, slots.room - slots.spare))
+        slots = turn.state.slots[work.tier]
+        _set(turn, work.tier, min(short, slots.room - slots.spare))
 
 
 def _size(turn: Turn, work: Work) -> int:

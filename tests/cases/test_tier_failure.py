@@ -139,10 +139,10 @@ def test_c82_tier_failure_a_medium_that_is_smaller_than_it_was_said_to_be_gives_
 
     Here a write that the medium refuses is one typed refusal, in bounded time; books, holds and other groups are as before. The
     node tells what is short, which counts against its capacity: eviction begins by itself as soon as something may go, and the
-    next write succeeds. When the medium has room again, writes find out, and the shortfall is lifted.
+    next write succeeds. When the medium has room again, the next inventory lifts the shortfall.
     """
     tier = MemoryTier(capacity_bytes=5 * 32)
-    cluster = Cluster("n1", slots=32, tiers_of=lambda _: {Tier.DRAM: tier})
+    cluster = Cluster("n1", slots=32, tiers_of=lambda _: {Tier.DRAM: tier}, cluster={"inventory_ms": 60_000})
     held = [cluster.put(f"g{number}", keep_pin=True).hold for number in range(5)]
     before = cluster.used()
     # the medium says no; then the directory knows, and the caller waits for room as long as it likes
@@ -166,6 +166,7 @@ def test_c82_tier_failure_a_medium_that_is_smaller_than_it_was_said_to_be_gives_
     assert cluster.get("one more") == ""
     assert short_of(cluster) > 0
     tier.capacity_bytes = 32 * 32
+    cluster.advance(60_000)
     for number in range(5, 40):
         cluster.put(f"g{number}")
     assert short_of(cluster) == 0

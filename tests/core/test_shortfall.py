@@ -73,7 +73,7 @@ def test_a_write_that_fails_otherwise_says_nothing_about_room() -> None:
     assert short_of(world) == 0
 
 
-def test_each_write_that_succeeds_takes_its_own_slots_off_and_room_that_is_used_is_not_short() -> None:
+def test_room_that_is_used_is_not_short() -> None:
     world = disk()
     for number in range(1, 6):
         world.put(copy_id(number), f"g{number}")
@@ -88,12 +88,12 @@ def test_each_write_that_succeeds_takes_its_own_slots_off_and_room_that_is_used_
     assert world.used(Tier.SSD) == 20
 
 
-def test_a_full_disk_offers_the_failed_size_and_later_the_largest_group() -> None:
+def test_a_full_disk_offers_the_failed_size_and_later_everything() -> None:
     world = disk()
     refuse(world, 1)
     assert short_of(world) == 20 - 2
     world.tick(world.node.config.inventory_ms)
-    assert short_of(world) == 20 - 4
+    assert short_of(world) == 0
     world.complete_all()
     for number in range(2, 10):
         world.put(copy_id(number), f"g{number}")
