@@ -54,7 +54,7 @@ class StoreVersion(StoreError):
 
 
 class StoreDenied(StoreError):
-    """The operating system denied access to the metadata store."""
+    """The operating system or etcd denied access to the metadata store."""
 
     exit_code = 2
 
@@ -67,6 +67,12 @@ class StoreLibraryMissing(StoreError, ImportError):
 
 class StoreBusy(StoreError):
     """Another writer, in this or another process, has the store open. Opening does not wait for it."""
+
+
+class StoreUnreachable(StoreError):
+    """No etcd member responded in time. Check `etcd.endpoints`, the TLS settings, and that a majority of members is running."""
+
+    exit_code = 4
 
 
 class StoreFull(StoreError):
@@ -138,6 +144,9 @@ class MetadataStore(ABC):
     @abstractmethod
     def tables(self) -> tuple[str, ...]:
         """The tables of the schema, by name."""
+
+    shared = False
+    """Whether several directories can have the store open at once."""
 
     failure: StoreError | None = None
     """The reason that the last commit was not DONE, or None if it was."""

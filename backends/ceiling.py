@@ -74,9 +74,10 @@ class CeilingStore(MetadataStore):
 
     @property
     def term(self) -> int:
-        """After a write of which nobody knows what became, the last that was seen: the store inside says nothing any more."""
+        """After a write with an unknown outcome, the last term seen. That holds only under an exclusive lock, so a shared store
+        raises StoreUncertain instead."""
         self._look()
-        if self._writing is None or not self._writing.outcome.done():
+        if self._inner.shared or self._writing is None or not self._writing.outcome.done():
             self._claimed = self._inner.term
         return self._claimed
 

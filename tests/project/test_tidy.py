@@ -45,6 +45,8 @@ CORE_BANNED_CALLS = {"breakpoint", "eval", "exec", "hash", "id", "input", "open"
 # Heavy library -> the layers in which one module (and no second one) may import it.
 HEAVY: dict[str, set[str]] = {
     "click": {"pinfold"},
+    "google": {"backends"},
+    "grpc": {"backends"},
     "lmcache": {"pinfold"},
     "lmdb": {"backends"},
     "msgspec": {"packing"},
@@ -73,6 +75,7 @@ FAMILIES = {
 
 # A distribution whose import name is another one.
 IMPORT_NAMES = {"pyzmq": "zmq", "prometheus-client": "prometheus_client", "opentelemetry-api": "opentelemetry"}
+IMPORT_NAMES |= {"grpcio": "grpc", "protobuf": "google"}
 
 FILE_LINES_MAX = 400
 FUNCTION_LINES_MAX = 70

@@ -1,0 +1,54 @@
+"""The allowlist that directories share through etcd, so that a revoked key stays revoked after a failover.
+
+The first directory's file seeds it. After that only *edits* of a directory's file are applied, so a stale file has no effect.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Mapping
+from threading import RLock
+from typing import Final
+
+from .etcd_client import Etcd
+
+ALLOWED: Final = b"k/allowed"
+Roles = dict[str, str]
+
+
+class SharedAllowlist:
+    """The role of each public key. `roles` is the result of the last `read`."""
+
+    def __init__(self, etcd: Etcd) -> None:
+        self.roles: Roles = {}
+        self.revision = 0
+        """0 until a list exists."""
+        self._etcd, self._lock = etcd, RLock()
+
+    def read(self) -> Roles:
+        with self._lock:
+            for found in self._etcd.view(ALLOWED, min_mod_revision=self.revision + 1).values():
+                self.roles, self.revision = json.loads(found.value), found.mod_revision
+            return self.roles
+
+    def update(self, change: Callable[[Roles], Mapping[str, str]]) -> None:
+        """Apply an idempotent change atomically."""
+        etcd = self._etcd
+        with self._lock:
+            while (wanted := change(self.read())) != self.roles:
+                etcd.txn([etcd.unchanged(ALLOWED, self.revision)], [etcd.put(ALLOWED, json.dumps(wanted).encode())])
+
+    def merge_file(self, directory: str, file: Roles) -> None:
+        """Apply what has changed in the file of `directory` since it was last merged."""
+        etcd, key = self._etcd, f"k/file/{directory}/".encode()
+        stored = etcd.view(key)[key]
+
+        def change(roles: Roles) -> Roles:
+            if not self.revision:
+                return file
+            base = json.loads(stored.value) if stored.value else file
+            kept = {public: role for public, role in roles.items() if public in file or public not in base}
+            return kept | {public: role for public, role in file.items() if base.get(public) != role}
+
+        self.update(change)
+        etcd.txn([etcd.unchanged(key, stored.mod_revision)], [etcd.put(key, json.dumps(file).encode())])
