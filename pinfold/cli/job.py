@@ -276,6 +276,12 @@ def _embedded(
     "--seed", type=click.IntRange(0, 2**62), default=0, show_default=True, help="Random seed for the faults and workload."
 )
 @click.option("--clients", type=click.IntRange(1, 16), default=3, show_default=True, help="Number of client processes.")
+@click.option(
+    "--faults",
+    metavar="KINDS",
+    help="Inject these faults under a paced load and check service: all, or a comma-separated list of kill, pause, partition, "
+    "one-way, latency, bandwidth, slow-dns, and slow-, hung- or full- with disk or store. Each runs at least once.",
+)
 @click.option("--keep", is_flag=True, help="Keep the cluster's data folder.")
 @click.option(
     "--report",
@@ -285,7 +291,7 @@ def _embedded(
 )
 @shared
 @pass_given
-def soak(given: Given, minutes: float, seed: int, clients: int, keep: bool, report: Path | None) -> int:
+def soak(given: Given, minutes: float, seed: int, clients: int, faults: str | None, keep: bool, report: Path | None) -> int:
     """Run a soak test with continuous faults.
 
     Runs the demo workload with default settings while injecting kills, pauses and full disks. Exits with 1 on a corrupt read, an
@@ -296,8 +302,18 @@ def soak(given: Given, minutes: float, seed: int, clients: int, keep: bool, repo
 
     check_report(report)
     options = JobOptions("soak", seed, "", REQUESTS, clients, group_blocks=8, minutes=minutes, keep=keep)
-    again = ["pinfold", "soak", "--minutes", f"{minutes:g}", "--seed", str(seed), "--clients", str(clients)]
-    return _run(given, lambda: SoakRun(options, _say), again, report)
+    again = ["pinfold", "soak", "--minutes", f"{minutes:g}", "--seed", str(seed)]
+    if faults is None:
+        return _run(given, lambda: SoakRun(options, _say), [*again, "--clients", str(clients)], report)
+    from ..job.fault_soak import FaultSoak, parse_kinds
+
+    if click.get_current_context().get_parameter_source("clients") is not click.core.ParameterSource.DEFAULT:
+        raise click.UsageError("--clients cannot be combined with --faults, whose load uses one connection")
+    try:
+        kinds = parse_kinds(faults)
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint="--faults") from None
+    return _run(given, lambda: FaultSoak(options, _say, kinds), [*again, "--faults", ",".join(kinds)], report)
 
 
 COMMANDS = (demo, replay, soak)

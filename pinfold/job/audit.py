@@ -27,7 +27,9 @@ from ..core.reports import Condition, InventoryEntry
 from ..core.requests import CopiesListed, ListCopies
 from ..processes.serving import clock_ms
 from ..settings import Settings
+from ..settings.keys import client_key
 from ..settings.sources import load
+from ..transport.keys import KeyPair, without_key
 from ..transport.zmq import ClientWire
 
 PAGE: Final = 500
@@ -41,10 +43,10 @@ def stored_state(folder: Path) -> DirectoryState:
         return Directory.load(store.load())
 
 
-def inventory(endpoint: str) -> list[InventoryEntry]:
+def inventory(endpoint: str, key: KeyPair | None = None) -> list[InventoryEntry]:
     """All that a node has, page by page. Raises WorldError when it does not answer."""
     entries: list[InventoryEntry] = []
-    with ClientWire(f"client/audit-{clock_ms()}-{endpoint[-5:]}") as wire:
+    with ClientWire(f"client/audit-{clock_ms()}-{without_key(endpoint)[-5:]}", key=key) as wire:
         more, after = True, NO_COPY
         while more:
             page = _page(wire, endpoint, after, f"page-{len(entries)}")
@@ -99,7 +101,8 @@ def restless(state: DirectoryState, stores: Mapping[str, Path]) -> list[str]:
 def findings(settings: Settings, folder: Path, nodes: Mapping[str, str]) -> list[Finding]:
     """Everything that does not add up. Raises InvariantViolation as it is."""
     state = stored_state(folder)
-    places: dict[NodeName, Iterable[InventoryEntry]] = {NodeName(name): inventory(at) for name, at in nodes.items()}
+    key = client_key(settings.keys.file) if settings.keys.file else None
+    places: dict[NodeName, Iterable[InventoryEntry]] = {NodeName(name): inventory(at, key) for name, at in nodes.items()}
     found: list[Finding] = []
     for name, store in settings.stores.items():
         places[NodeName(name)], bad = objects(store.path)

@@ -53,10 +53,11 @@ class Caller:
     `QUICK`. `history`: a folder, common to all clients, where `write_down` adds what was asked and told."""
 
     def __init__(
-        self, endpoint: str, session: str, *, seed: int = 0, near: str = "", quick: bool = True, history: str = ""
+        self, endpoint: str, session: str, *, seed: int = 0, near: str = "", quick: bool = True, history: str = "",
+        key: str | Path = "",
     ) -> None:  # fmt: skip
         config = {"seed": seed, "session_name": session, "near": NodeName(near)} | (QUICK if quick else {})
-        self._loop = start(endpoint, None, config)
+        self._loop = start(endpoint, None, config, key)
         self._history = history
         self._recorder = Recorder(time.monotonic_ns)
         if history:
@@ -91,6 +92,14 @@ class Caller:
 
     def call(self, op: Op, timeout_ms: int) -> Outcome:
         return self.calls([op], timeout_ms)[0]
+
+    def submit(self, op: Op, timeout_ms: int) -> Future[Outcome]:
+        """Start one call without waiting for it."""
+        outcome: Future[Outcome] = Future()
+        begun_ns = time.perf_counter_ns()
+        answer = self._loop.submit(op, timeout_ms)
+        answer.add_done_callback(lambda _: outcome.set_result(self._outcome(answer, 0, [time.perf_counter_ns()], 0, begun_ns)))
+        return outcome
 
     def _outcome(self, future: Answer, timeout_ms: int, ended_ns: list[int], place: int, begun_ns: int) -> Outcome:
         try:

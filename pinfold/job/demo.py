@@ -112,6 +112,7 @@ def settings(options: JobOptions, room: Room) -> dict[str, str]:
 class JobRun:
     """One run. `say` takes sentences about its progress."""
 
+    cluster_type: type[LocalCluster] = LocalCluster
     quiet_s = QUIET_S
     """How long the clients may take to leave, and then the cluster to come to rest."""
 
@@ -138,7 +139,7 @@ class JobRun:
         with ExitStack() as stack:
             self.data = Path(tempfile.mkdtemp(prefix="pinfold-"))
             stack.callback(self._clean_up)
-            cluster = LocalCluster(self._prepare())
+            cluster = self.cluster_type(self._prepare())
             stack.callback(cluster.stop)
             cluster.start()
             shown = ", ".join(f"{name} {value}" for name, value in self.report.settings.items())

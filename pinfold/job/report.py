@@ -224,6 +224,8 @@ class Report:
     problems: list[str] = field(factory=list)
     faults: list[Fault] = field(factory=list)
     samples: list[Sample] = field(factory=list)
+    service: list[dict[str, Any]] = field(factory=list, kw_only=True)
+    """The service check of each fault of `soak --faults`."""
 
     @property
     def ok(self) -> bool:
@@ -277,6 +279,7 @@ class Report:
             "degraded": tally.degraded,
             "refusals": dict(sorted(tally.refusals.items())),
             "faults": len(self.faults),
+            **({"service": self.service} if self.service else {}),
             "kills": self.kills,
             "pauses": self.pauses,
             "recovery_s": dict(sorted(self.recovery_s.items())),

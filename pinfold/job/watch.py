@@ -8,12 +8,14 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import Final
 
 from ..core.answers import NodeLine, StatusReport
 from ..core.commands import Status
 from ..core.errors import WorldError
 from ..processes import probe
+from ..settings.keys import client_key
 from .report import add_up
 
 LOOK_S: Final = 0.25
@@ -23,7 +25,8 @@ ANSWER_MS: Final = 1_000
 class Watch:
     """Asks for the status a few times a second, in a thread of its own, from `start` to `stop`."""
 
-    def __init__(self, endpoint: str) -> None:
+    def __init__(self, endpoint: str, key: Path | None = None) -> None:
+        self._key = client_key(key) if key else None
         self.endpoint = endpoint
         self.terms: dict[int, dict[str, int]] = {}
         self.latest: StatusReport | None = None
@@ -41,7 +44,7 @@ class Watch:
     def look(self) -> StatusReport | None:
         """One question now; None when nobody answers."""
         try:
-            told = probe.ask(self.endpoint, Status, ANSWER_MS)
+            told = probe.ask(self.endpoint, Status, ANSWER_MS, self._key)
         except probe.NoAnswer:
             return None
         if not isinstance(told.answer, StatusReport):
