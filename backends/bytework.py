@@ -10,7 +10,7 @@ What a tier raises becomes `WorkFailed`. Anything else that is raised is a bug o
 from __future__ import annotations
 
 import os
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping
 from threading import Condition as Gate
 from threading import RLock, Thread, get_ident
@@ -114,6 +114,7 @@ class _Job:
     inline: bool
     run_bytes: int
     """Its size if it may share a run on the SSD tier, else 0."""
+    store: str
     behind: int = 0
     """The number of its copies for which other work comes first: each copy has a queue."""
     asked_ns: int = field(factory=monotonic_ns)
@@ -125,8 +126,8 @@ class ThreadedByteWork:
     Local reads and releases, local writes, and each shared store have `workers` threads each, so a sync or a hung store
     delays no read. Writes to the SSD tier that wait together are done as one run.
 
-    At most `limit` jobs wait or run; one more ends at once in `WorkFailed`, except `ReleaseInstance`, which gives back and has
-    room of its own. `fileno` becomes readable when a worker's completions wait for `poll`; `wake`, if given, is called then, from
+    At most `limit` jobs wait or run locally, and as many per store; one more ends at once in `WorkFailed`, except
+    a release. `fileno` becomes readable when a worker's completions wait for `poll`; `wake`, if given, is called then, from
     its thread, and must not block. `inline` names the tiers whose work never waits. `worked` hears how long each job has waited
     for a worker, and how long it took, in us: from any thread, but never from two at once.
     """
@@ -148,7 +149,7 @@ class ThreadedByteWork:
         self._lanes: defaultdict[tuple[str, bool], _Lane] = defaultdict(lambda: _Lane(Gate(self._gate)))
         self._has_runs = hasattr(tiers.get(Tier.SSD), "together")
         self._done: deque[Completion] = deque()
-        self._jobs = 0
+        self._jobs: Counter[str] = Counter()  # by shared store; "" for local work
         self._bug: Exception | None = None
         self._closing = False
         self._signal = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
@@ -164,7 +165,7 @@ class ThreadedByteWork:
     @property
     def pending(self) -> int:
         """Jobs that wait or run."""
-        return self._jobs
+        return self._jobs.total()
 
     def submit(self, work: Transfer) -> None:
         if isinstance(work, _ON_ONE_INSTANCE) and self._can_start(work.instance):
@@ -176,10 +177,12 @@ class ThreadedByteWork:
                 raise TierRefused("the storage I/O pool is closed")
             if self._bug is not None:
                 return  # `poll` raises it; nothing more is done to the bytes
-            if self._jobs >= self._limit and not isinstance(work, ReleaseInstance):
+            if self._jobs[job.store] >= self._limit and not isinstance(work, ReleaseInstance):
                 self._tell(WorkFailed(work.job, subject(work), Reason.FAILED, f"the I/O queue is full ({self._limit} jobs)"))
                 return
-            self._jobs += 1
+            self._jobs[job.store] += 1
+            if isinstance(work, LoadBlocks) and self._is_only_spilled(work):
+                job.copies.clear()
             for copy in job.copies:
                 line = self._lines.setdefault(copy, deque())
                 job.behind += bool(line)
@@ -229,7 +232,7 @@ class ThreadedByteWork:
 
     def _can_start(self, instance: Instance) -> bool:
         """Whether work on it needs no queue. Only the submitting thread adds to `_lines`, so this needs no lock."""
-        is_open = not self._closing and self._bug is None and self._jobs < self._limit
+        is_open = not self._closing and self._bug is None and self._jobs[""] < self._limit
         return is_open and instance.tier in self._inline and not instance.place and instance.copy not in self._lines
 
     def _run_now(self, work: Transfer) -> None:
@@ -248,14 +251,20 @@ class ThreadedByteWork:
 
     def _job(self, work: Transfer) -> _Job:
         if isinstance(work, ListStore):
-            return _Job(work, set(), self._lanes[work.store, False], False, 0)
+            return _Job(work, set(), self._lanes[work.store, False], False, 0, work.store)
         source, target = (work.source, work.target) if isinstance(work, CloneInstance) else (work.instance, work.instance)
         store, run_bytes = source.place or target.place, 0
         inline = not store and source.tier in self._inline and target.tier in self._inline
         reads = isinstance(work, (LoadBlocks, ReleaseInstance)) or target.tier < source.tier
         if self._has_runs and target.tier is Tier.SSD and not (store or reads or isinstance(work, ReleaseInstance)):
             run_bytes = max(work.spec.size_bytes, RUN_BYTES // RUN_JOBS)
-        return _Job(work, {source.copy, target.copy}, self._lanes[store, reads and not store], inline, run_bytes)
+        return _Job(work, {source.copy, target.copy}, self._lanes[store, reads and not store], inline, run_bytes, store)
+
+    def _is_only_spilled(self, load: LoadBlocks) -> bool:
+        """Whether the first job on this copy clones the same instance to a store. It only reads, so a load need not wait."""
+        line = self._lines.get(load.instance.copy)
+        first = line[0].work if line else None
+        return isinstance(first, CloneInstance) and bool(first.target.place) and first.source == load.instance
 
     def _enqueue(self, job: _Job) -> None:
         lane = job.lane
@@ -300,7 +309,7 @@ class ThreadedByteWork:
                     waited_ns = 0 if job.inline else begun_ns - job.asked_ns
                     self.worked(work, waited_ns // 1_000, (monotonic_ns() - begun_ns) // 1_000)
                 del work  # before anybody is told that it is done
-                self._jobs -= 1
+                self._jobs[job.store] -= 1
                 self._advance(job)
                 self._tell(completion)
 

@@ -12,7 +12,7 @@ from .commands import Spec
 from .errors import Refusal
 from .ids import Cause, CopyId, GroupId, HoldId, HoldKind, NodeName, Peer, Reason, Role, SessionId, State, Tier
 from .plain import added
-from .reports import TierFill
+from .reports import Symptom, TierFill
 
 
 @define
@@ -374,6 +374,8 @@ class NodeLine:
     copies: int
     tiers: tuple[TierFill, ...]
     stuck: tuple[str, ...]
+    symptoms: tuple[Symptom, ...] = added(())
+    """Partial failures that the node reports."""
 
 
 @define

@@ -71,6 +71,8 @@ class Create:
     """The writer's host, whose nodes placement prefers."""
     beside: GroupId | None = added(None)
     """A group whose node placement prefers, if the spec has no parent."""
+    unreachable: tuple[NodeName, ...] = added(())
+    """Nodes that have stopped responding to the writer. They are chosen only if no other has space."""
 
 
 @define

@@ -54,6 +54,26 @@ class Register:
     host: str = added("")
 
 
+class Part(IntEnum):
+    """What a symptom is about."""
+
+    INBOUND = 0
+    """The directory's messages do not reach the node."""
+    LATENCY = 1
+    DISK = 2
+    STORE = 3
+    PEER = 4
+
+
+@define
+class Symptom:
+    """A partial failure that a node observes. `subject` is the shared store or the other node, if there is one."""
+
+    part: Part
+    subject: str
+    detail: str
+
+
 @define
 class Heartbeat:
     """Renew the lease. `term` and `number` identify the last order. `stuck` lists overdue guards and I/O, and failed releases."""
@@ -74,6 +94,9 @@ class Heartbeat:
     """Earlier reports that no `HeartbeatSeen` has acknowledged."""
     reads: tuple[tuple[CopyId, int], ...] = ()
     """Read counts per copy since the last heartbeat, in order of last use. A hint for eviction."""
+    symptoms: tuple[Symptom, ...] = added(())
+    listing: tuple[NodeName, ...] = added(())
+    """Shared stores whose scan is still running."""
 
 
 class Condition(IntEnum):

@@ -23,6 +23,7 @@ from ..core.client.calls import (
     Calls,
     CancelCall,
     CloseSessionOp,
+    ClusterReplaced,
     Do,
     Done,
     Failed,
@@ -41,7 +42,7 @@ from ..core.events import ClientMessage, PeerReturned, PeerUnreachable, Tick
 from ..core.evolve import evolve
 from ..core.ids import CopyId, HoldId, Peer
 from ..core.requests import HaveRead, Write
-from ..transport.base import MisuseError, Problem, UnknownKey, WrongVersion
+from ..transport.base import MisuseError, Problem, UnknownKey, WrongStore, WrongVersion
 from . import TURN_MS_MAX
 from .answer import Answer as Answer
 from .answer import CallFailed as CallFailed
@@ -253,6 +254,8 @@ class ClientLoop:
             self.problems.append(problem)
             if problem.kind == WrongVersion.__name__:
                 self._mismatches[problem.peer] = f"{problem.kind} at {problem.peer}: {problem.detail}"
+            if problem.kind == WrongStore.__name__:
+                self._follow(problem.peer)
             refusal = self._never(problem)
             if refusal is not None and problem.peer in self.config.directories:
                 self._turned_away.add(problem.peer)
@@ -283,6 +286,16 @@ class ClientLoop:
             for call in expired:
                 self.reply(call, Failed(Refusal("DeadlineReached", "the batch timed out before this item started"), True))
         self._begin(calls)
+
+    def _follow(self, peer: str) -> None:
+        """Join the cluster that has replaced ours, unless ours may still respond at another address."""
+        directories, failing = self.config.directories, self.machine.state.breakers
+        leave = getattr(self._wire, "leave_cluster", None)
+        if leave and peer in directories and all(other == peer or other in failing for other in directories) and leave():
+            with self._lock:
+                self._reads.clear()
+            self.driver.handle(ClusterReplaced(), self._clock_ms())
+            self.driver.flush()
 
     def _never(self, problem: Problem) -> Refusal | None:
         """Why a directory will not speak to us, however long we wait. If it was changed under us, nodes may still answer."""

@@ -27,6 +27,7 @@ from ..core.node.tiers import in_memory_alone, is_written_down
 from ..transport.base import PolledWire
 from . import TURN_MS_MAX, Host
 from .figures import NodeFigures, named
+from .health import Health
 from .logs import Log, fields_of
 from .roles import Roles
 from .speaker import ReportBatcher
@@ -91,7 +92,8 @@ class NodeLoop:
         self._intake = intake
         self._is_verbose = log.enabled("debug")
         self._speaker = ReportBatcher(wire, log)
-        self.driver = drive(machine, wire=self._speaker, bytework=bytework)
+        self._health = Health(machine, self._speaker, lambda: host.clock_us() // 1_000)
+        self.driver = drive(machine, wire=self._health, bytework=bytework)
         self._name = machine.config.name
         self._host = host
         self._wire = wire
@@ -303,6 +305,7 @@ class NodeLoop:
             if source in self._heard_ms:
                 # Who waits for its name asks again when the other one's lease is over.
                 self._heard_ms[source] = self.now() + getattr(message, "left_ms", 0)
+            self._health.received(source, message)
             self.step(message)
             return
         self._refuse(source, message, "dropped a message", why)
@@ -356,6 +359,7 @@ class NodeLoop:
         if shard is not None and links.get(shard) is before:  # an order that is taken leaves its number there
             self.figures.count("fenced.order")
         self.figures.hear(event, ready, now_us)
+        self._health.stepped(event, ready, now_us // 1_000)
         if kind not in ROUTINE or self._is_verbose:
             self._log_step(event, ready)
 
@@ -388,7 +392,8 @@ class NodeLoop:
         """Why it is of no use now; "" if it is."""
         if self._end_by is not None or self.machine.state.fenced:
             return "shutting down"
-        return "" if all(link.registered for link in self.machine.state.links.values()) else "not registered with the directory"
+        registered = all(link.registered for link in self.machine.state.links.values())
+        return self._health.why_not_ready() if registered else "not registered with the directory"
 
     def flat(self) -> dict[str, int]:
         """All that loop and wire count, and how much there is of what."""

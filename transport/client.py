@@ -31,9 +31,20 @@ class ClientWire(Dialer):
         if not identity or is_endpoint(identity):
             raise MisuseError(f"{identity!r} is not a valid client identity")
         super().__init__(identity, store_id, limits, key)
+        self._is_bound = bool(store_id)
         self._lent: dict[str, dict[str, tuple[Write, list[Block]]]] = {}
         """Writes that wait for the next run, by node and token."""
         self._senders: dict[str, RunSender] = {}
+
+    def leave_cluster(self) -> bool:
+        """Drop all connections and unsent messages, and adopt the next server's store ID. False if the ID was configured."""
+        if not self._is_bound:
+            self._lent.clear()
+            for link, _ in list(self._links.values()):
+                self.counters.abandoned += link.outbox.clear()
+                self._drop_link(link)
+            self.store_id = ""
+        return not self._is_bound
 
     def lend(self, target: str, write: Write) -> None:
         """Like `send`, but the wire may read the payload until `reclaim`. Other messages may overtake the write."""

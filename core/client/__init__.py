@@ -16,7 +16,7 @@ from .. import requests as r
 from ..effects import Ready
 from ..errors import DOOR, Refusal
 from ..events import PeerReturned, PeerUnreachable, Tick
-from . import ask, get, holds, numbers, pacing, put, routes, session, steps, wire
+from . import ask, get, holds, numbers, pacing, put, replaced, routes, session, steps, wire
 from .calls import (
     AskNode,
     BeginGroup,
@@ -25,6 +25,7 @@ from .calls import (
     CancelCall,
     ClientEvent,
     CloseSessionOp,
+    ClusterReplaced,
     Do,
     GetGroup,
     PutGroup,
@@ -69,6 +70,8 @@ class Client:
             wire.unreachable(turn, event.peer)
         elif isinstance(event, PeerReturned):
             wire.returned(turn, event.peer)
+        elif isinstance(event, ClusterReplaced):
+            replaced.start_over(turn)
         elif not isinstance(event, Tick):
             node_answered(turn, event)
         hear(turn)

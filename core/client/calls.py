@@ -163,7 +163,12 @@ class CancelCall:
     call: CallId
 
 
-ClientEvent = Tick | Call | Calls | CancelCall | SendApart | PeerUnreachable | PeerReturned | ClientMessage
+@define
+class ClusterReplaced:
+    """The directory's address now belongs to another cluster. The transport has dropped all connections to the old one."""
+
+
+ClientEvent = Tick | ClusterReplaced | Call | Calls | CancelCall | SendApart | PeerUnreachable | PeerReturned | ClientMessage
 
 
 # ---- results -------------------------------------------------------------------------------------------------

@@ -19,7 +19,7 @@ from .. import commands as c
 from .. import requests as r
 from ..errors import Refusal
 from ..evolve import evolve
-from ..ids import NO_COPY, CopyId, HoldId, Peer, manifest_hash
+from ..ids import NO_COPY, CopyId, HoldId, NodeName, Peer, manifest_hash
 from . import routes, wire
 from .calls import BeginGroup, Done, PutDone, PutGroup, WriteBlocks
 from .holds import still_ours
@@ -63,8 +63,16 @@ def create(turn: Turn, record: CallRecord) -> None:
     body = c.Create(
         op.spec, op.node, op.tier, op.request, write_ms, op.keep_pin, record.promise, record.avoid,
         wait=True, host=turn.config.host, beside=op.beside if isinstance(op, PutGroup) else None,
+        unreachable=_unreachable(turn) if turn.state.breakers else (),
     )  # fmt: skip
     submit(turn, record.call, "create", body)
+
+
+def _unreachable(turn: Turn) -> tuple[NodeName, ...]:
+    """Nodes that failed repeatedly since their last response. The repeated `AbortWrite` of a failed put notices their return."""
+    names, since = turn.state.node_names, turn.now - turn.config.background_ms
+    failing = [peer for peer, breaker in turn.state.breakers.items() if breaker.failures > 1 and breaker.failed_at_ms > since]
+    return tuple([names[peer] for peer in failing if peer in names])
 
 
 def hear(turn: Turn, record: CallRecord, news: News) -> None:
@@ -112,6 +120,10 @@ def _created(turn: Turn, record: CallRecord, answer: a.Created) -> None:
         record, step="write", hold=still_ours(turn, answer.hold), writing=answer.address, copy=answer.copy, route=route,
         cursor=0, waits=0, unknown_until=turn.now + turn.config.reserve_wait_ms,
     )  # fmt: skip
+    names = turn.state.node_names
+    names[answer.address] = answer.node
+    if len(names) > turn.config.peers_max:
+        del names[next(iter(names))]
     _listen(turn, record, answer.copy)
     record = turn.state.calls[record.call]
     fill(turn, record if op.begun is None else turn.update(record, cursor=len(spec.sizes), unsure=True))

@@ -60,7 +60,9 @@ def stop_opening(turn: Turn) -> None:
 def opened(turn: Turn, exchange: Exchange, answer: a.QueryAnswer) -> None:
     """The answer to `OpenSession`."""
     state = turn.state
-    if isinstance(answer, a.SessionOpened):
+    if isinstance(answer, a.SessionOpened) and answer.session in state.old_sessions:
+        state.session = Session(opening=state.session.opening + 1)  # its lease ends it
+    elif isinstance(answer, a.SessionOpened):
         begun, lease = exchange.started, answer.lease_ms
         state.session = Session(
             SessionPhase.OPEN, state.session.opening, answer.session, lease, begun, begun + lease // 3, found=answer.holds

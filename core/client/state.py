@@ -352,6 +352,10 @@ class ClientState:
     counters: dict[str, int] = field(factory=dict)
     alarm: int | None = None
     """Nothing is due before it."""
+    node_names: dict[Peer, NodeName] = field(factory=dict)
+    """Of the nodes that this client has written to."""
+    old_sessions: tuple[SessionId, ...] = ()
+    """Sessions that held something in a replaced cluster. Using such an ID again would make old hold IDs valid."""
 
     def copy(self) -> ClientState:
         new = ClientState(self.random, self.calls_bucket, self.retries_bucket)
@@ -370,8 +374,10 @@ class ClientState:
         return next(iter(self.numbers), self.next_sequence)
 
 
-_TABLES = ("numbers", "queue", "releases", "holds", "routes", "left", "breakers", "heard", "flights", "counters")
-_SCALARS = ("tokens", "directory", "session", "has_resumed", "next_sequence", "term", "revision", "lost_holds", "alarm")
+_TABLES = ("numbers", "queue", "releases", "holds", "routes", "left", "breakers", "heard", "flights", "counters", "node_names")
+_SCALARS = (
+    "tokens", "directory", "session", "has_resumed", "next_sequence", "term", "revision", "lost_holds", "alarm", "old_sessions",
+)  # fmt: skip
 
 
 def fresh(config: ClientConfig) -> ClientState:

@@ -60,8 +60,9 @@ def _place(turn: Turn, session: SessionId, item: Create, planned: Plan, tenants:
         return placement.NONE
     slots, tenant, after = spec.slots, spec.key.tenant, spec.parent or item.beside
     home = planned.get(after) or placement.home_of(turn, after)
+    avoid = (item.avoid, *item.unreachable)
     node = placement.choose(
-        turn, slots, wish=item.node, home=home, host=item.host, avoid=(item.avoid,), evicting=True, planned=len(planned)
+        turn, slots, wish=item.node, home=home, host=item.host, avoid=avoid, evicting=True, planned=len(planned)
     )
     if node and (quota := quotas.quota_of(turn.config, tenant)):
         if slots * 1000 > quota * turn.config.high or not eviction.free_quota(turn, tenant, tenants.get(tenant, 0) + slots):

@@ -13,7 +13,7 @@ from ..errors import Refusal
 from ..evolve import evolve
 from ..ids import SLOT_BYTES, NodeName, Tier
 from ..reports import TierFill
-from . import quotas
+from . import health, quotas
 from .state import DirectoryState, Node
 from .turn import Turn
 
@@ -63,7 +63,7 @@ def usable(turn: Turn, node: NodeName) -> bool:
     if record is None or not record.alive or record.draining:
         return False
     link = turn.state.links.get(node)
-    return link is not None and link.ready
+    return link is not None and link.ready and not (link.symptoms and health.is_avoided(turn.state, node))
 
 
 def takes(node: Node, slots: int) -> bool:
@@ -132,7 +132,10 @@ def overflows(turn: Turn, place: NodeName) -> bool:
     """Is this a node whose victims move to a shared store?"""
     state, config = turn.state, turn.config
     node = state.nodes.get(place) if config.stores else None
-    return config.spill and node is not None and any(store.overflow and store.name in node.stores for store in config.stores)
+    if not config.spill or node is None:
+        return False
+    working = [store for store in config.stores if not health.store_fails(state, place, store.name)]
+    return any(store.overflow and store.name in node.stores for store in working)
 
 
 def stores_with_room(turn: Turn, node: Node, slots: int) -> list[NodeName]:

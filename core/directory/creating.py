@@ -173,5 +173,5 @@ def begin(turn: Turn, group: Group, spec: Spec, on: On, copy: Copy, known: Known
 def _choose(turn: Turn, body: Create, slots: int) -> NodeName:
     """A node that has space now; the one to avoid only if no other has."""
     home = placement.NONE if body.node else placement.home_of(turn, body.spec.parent or body.beside)
-    found = placement.choose(turn, slots, wish=body.node, home=home, host=body.host, avoid=(body.avoid,))
+    found = placement.choose(turn, slots, wish=body.node, home=home, host=body.host, avoid=(body.avoid, *body.unreachable))
     return found or placement.choose(turn, slots, wish=body.node)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from itertools import islice
 
-from ..ids import AUTHORITATIVE, REPLICA, Cause, Reason
-from . import capacity, eviction, moving, placement, ranking
+from ..ids import AUTHORITATIVE, REPLICA, Cause, NodeName, Reason
+from . import capacity, eviction, health, moving, placement, ranking
 from .ledger import copy_in, happen, read_off
 from .rows import NOWHERE, is_readable
 from .state import DirectoryConfig, DirectoryState, Group, Node
@@ -45,11 +45,19 @@ def drain(turn: Turn, node: Node) -> None:
         state.in_vain[node.name] = state.in_vain.get(node.name, 0) + 1
 
 
+def _targets(turn: Turn, node: Node, slots: int, home: NodeName = placement.NONE) -> tuple[NodeName, list[NodeName]]:
+    """The node and the stores that can take a group. If none is reachable, the others are retried: a cut must not lose data."""
+    stores = capacity.stores_with_room(turn, node, slots)
+    working = [store for store in stores if not health.store_fails(turn.state, node.name, store)]
+    target = placement.choose(turn, slots, home=home, avoid=health.cut_off_from(turn.state, node.name), evicting=True)
+    return (target, working) if target or working else (placement.choose(turn, slots, home=home, evicting=True), stores)
+
+
 def _evict_instead(turn: Turn, group: Group, node: Node) -> bool:
     """Evict the draining node's least valuable group, if moving `group` would displace a more valuable one."""
     slots = group.spec.slots
-    target = placement.choose(turn, slots, evicting=True)
-    if not target or capacity.above_watermark(turn, target, slots) <= 0 or capacity.stores_with_room(turn, node, slots):
+    target, stores = _targets(turn, node, slots)
+    if not target or capacity.above_watermark(turn, target, slots) <= 0 or stores:
         return False
     own, other = ranking.lowest(turn, node.name), ranking.lowest(turn, target)
     return own is not None and other is not None and own < other and eviction.drop_lowest(turn, node.name)
@@ -58,8 +66,7 @@ def _evict_instead(turn: Turn, group: Group, node: Node) -> bool:
 def _move(turn: Turn, group: Group, node: Node) -> bool:
     """Move a group to a node, else to a store, else evict it when it is unheld. False: its target is still freeing space."""
     slots, parent = group.spec.slots, group.spec.parent
-    target = placement.choose(turn, slots, home=placement.home_of(turn, parent), evicting=True)
-    targets = capacity.stores_with_room(turn, node, slots)
+    target, targets = _targets(turn, node, slots, placement.home_of(turn, parent))
     if target and not targets and not group.leaving and group.move_after <= turn.now:
         eviction.free_for(turn, target, slots)
         if not capacity.has_room(turn, target, slots):
@@ -71,6 +78,8 @@ def _move(turn: Turn, group: Group, node: Node) -> bool:
         refusal = moving.begin(turn, group, name, cause=Cause.DRAIN, allow_pinned=True)
         if refusal is None or refusal.reason == "MoveTooSoon":
             return True
+    if not targets and any(health.is_avoided(turn.state, name) for name in turn.state.nodes if name != node.name):
+        return False  # that node may take the group when it has recovered
     if not targets and moving.evict(turn, group, Reason.DRAINED) is None:
         turn.count("evictions")
     elif not targets and not group.leaving:

@@ -11,7 +11,7 @@ from typing import Final
 
 from ..commands import Spec
 from ..ids import LOCAL, REPLICA, Cause, NodeName, Reason
-from . import capacity, moving, policies, quotas, ranking
+from . import capacity, health, moving, policies, quotas, ranking
 from .capacity import IN_VAIN
 from .ledger import copy_in, happen, read_off
 from .ranking import EXPIRY, TAIL
@@ -110,7 +110,7 @@ def _relieve(turn: Turn, place: NodeName, slots: int) -> bool:
             break
         group = state.groups[rank[-1]]
         spills = spilling and _replica_at(turn, group, place) is None
-        if not (spills and len(state.moves.get(place, ())) < config.spill_moves_max and _spill(turn, group)):
+        if not (spills and len(state.moves.get(place, ())) < config.spill_moves_max and _spill(turn, group, place)):
             if spills and missing <= 0:
                 state.easing[place] = False
                 break
@@ -190,10 +190,12 @@ def _evict(turn: Turn, group: Group) -> bool:
     return True
 
 
-def _spill(turn: Turn, group: Group) -> bool:
+def _spill(turn: Turn, group: Group, node: NodeName) -> bool:
     """Start moving a victim to a shared store that has space."""
     slots = group.spec.slots
     for store in [store for store in turn.config.stores if store.overflow] if group.state is LOCAL else ():
+        if health.store_fails(turn.state, node, store.name):
+            continue
         if capacity.has_room(turn, store.name, slots) and moving.begin(turn, group, store.name, cause=Cause.PRESSURE) is None:
             turn.count("spills")
             return True

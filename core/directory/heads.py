@@ -7,7 +7,7 @@ from typing import Final
 from ..commands import Replicate
 from ..errors import Refusal
 from ..ids import LOCAL, GroupId
-from . import capacity, eviction, moving, placement, usage
+from . import capacity, eviction, health, moving, placement, usage
 from .turn import Turn
 
 REPLICA_SHARE: Final = 16
@@ -28,7 +28,8 @@ def replicate(turn: Turn) -> None:
     target = placement.NONE
     for group in single[:COPIES_A_TICK] if len(single) <= budget else ():
         owner = state.copies[group][0]
-        target = placement.choose(turn, owner.slots, home=target, avoid=(owner.node,), evicting=True)
+        avoid = (owner.node, *health.cut_off_from(state, owner.node))
+        target = placement.choose(turn, owner.slots, home=target, avoid=avoid, evicting=True)
         if not target or owner.absent:
             return
         eviction.free_for(turn, target, owner.slots)

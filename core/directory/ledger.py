@@ -23,7 +23,8 @@ from ..ids import (
     Peer,
     why_unreadable,
 )
-from . import capacity, quotas, table
+from ..reports import Part
+from . import capacity, health, quotas, table
 from .holds import lose
 from .indexes import add, count_group, enter_order, enter_route, leave_order, note, unindex
 from .rows import NOWHERE, Known, can_be_heir, is_readable
@@ -330,6 +331,7 @@ def order_scan(turn: Turn, store: NodeName, steward: NodeName, due: int, sought:
 
 
 def steward_of(state: DirectoryState, store: NodeName) -> NodeName:
-    """The node that acts for a remote store: the first alive one, by name, that can reach it; "" when there is none."""
+    """The node that acts for a remote store: the first alive one by name, healthy ones first; "" when there is none."""
     alive = [node.name for node in state.nodes.values() if node.alive and store in node.stores]
-    return min(alive) if alive else NodeName("")
+    healthy = [name for name in alive if not (health.store_fails(state, name, store) or health.has(state, name, Part.INBOUND))]
+    return min(healthy or alive) if alive else NodeName("")

@@ -162,7 +162,13 @@ def heartbeat(turn: Turn, event: Heartbeat) -> None:
     )
     seen_at = link.seen_at if link.seen == seen and not behind else turn.now
     withheld = capacity.withheld(state, node.name)
-    state.links[node.name] = evolve(link, seen=seen, seen_at=seen_at, tiers=event.tiers, stuck=event.stuck)
+    state.links[node.name] = evolve(
+        link, seen=seen, seen_at=seen_at, tiers=event.tiers, stuck=event.stuck, symptoms=event.symptoms
+    )
+    for store in event.listing:  # a new scan would make the result of the running one stale
+        note = state.scans.get(store)
+        if note is not None and note.node == node.name:
+            state.scans[store] = evolve(note, due=turn.now + max(turn.config.scan_ms, turn.config.node_lease_ms))
     if capacity.withheld(state, node.name) != withheld:
         state.in_vain.clear()
         turn.wake(turn.now)

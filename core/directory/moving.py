@@ -9,7 +9,7 @@ from ..answers import EvictAccepted, ItemAnswer, MoveAccepted, MoveCancelled, Re
 from ..commands import CancelMove, DropReplica, Evict, Move, Replicate
 from ..errors import Refusal
 from ..ids import NO_COPY, Cause, CopyId, NodeName, Reason, Role, Tier
-from . import capacity
+from . import capacity, health
 from .ledger import NO_COPIES, authority_of, copy_in, happen, read_off
 from .rows import NOWHERE, can_take_over
 from .state import Copy, Group
@@ -73,6 +73,7 @@ def _target(turn: Turn, target: NodeName, slots: int) -> bool | Refusal:
     if not capacity.usable(turn, target):
         node = turn.state.nodes[target]
         why = "is unreachable" if not node.alive else "is being drained" if node.draining else "has not sent its inventory"
+        why = "is degraded (see `pinfold status`)" if health.is_avoided(turn.state, target) else why
         return Refusal("NodeNotReady", f"{target} {why}", check="usable", retry_after_ms=turn.config.retry_after_ms)
     return capacity.too_large(turn, slots, target) or False
 
@@ -151,7 +152,9 @@ def place_for_replica(turn: Turn, group: Group) -> NodeName:
     for copy in turn.state.copies.get(group.id, NO_COPIES):
         if copy.role in (Role.INCOMING, Role.REPLICA) and not copy.absent:
             return copy.node
-    for name in capacity.everywhere(turn, group.spec.slots, NodeName("")):
+    owner = authority_of(turn.state.copies.get(group.id, NO_COPIES))
+    cut_off = () if owner is None else health.cut_off_from(turn.state, owner.node)
+    for name in sorted(capacity.everywhere(turn, group.spec.slots, NodeName("")), key=cut_off.__contains__):
         if not already_there(turn, group, name) and _out_of_reach(turn, group, name) is None:
             return name
     return NodeName("")

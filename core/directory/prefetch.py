@@ -15,7 +15,7 @@ from ..effects import Send
 from ..errors import Refusal
 from ..ids import GroupId, NodeName, Role, State, Tier
 from ..orders import Prefetch
-from . import capacity, eviction, moving, placement
+from . import capacity, eviction, health, moving, placement
 from .turn import Turn
 
 QUEUE_MAX: Final = 4_096
@@ -64,6 +64,7 @@ def _start(turn: Turn, group: GroupId, near: NodeName) -> bool | None:
     beside = state.copies.get(spec.parent, ()) if spec.parent else ()
     home = next((copy.node for copy in beside if not copy.store), placement.NONE)
     avoid = tuple([name for name, node in state.nodes.items() if state.copies[group][0].node not in node.stores])
+    avoid += health.cut_off_from(state, state.copies[group][0].node)
     target = placement.choose(turn, spec.slots, wish=near, home=home, avoid=avoid, evicting=True)
     if not target:
         return False

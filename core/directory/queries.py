@@ -22,8 +22,9 @@ from ..answers import (
 from ..commands import Await, Describe, ListGroups, Locate, Status
 from ..errors import Refusal
 from ..ids import NO_COPY, CopyId, GroupId, NodeName, Peer, Reason, Role, State, Tier
+from ..reports import Part
 from ..selection import matches
-from . import capacity, pinning, prefetch, table
+from . import capacity, health, pinning, prefetch, table
 from .holds import find, line_of
 from .indexes import drop_from, ids_after
 from .ledger import NO_COPIES, authority_of, copy_in
@@ -152,11 +153,11 @@ def _node_line(turn: Turn, name: NodeName) -> NodeLine:
     state = turn.state
     node = state.nodes[name]
     link = state.links.get(name)
-    ready = link is not None and link.ready
+    ready = link is not None and link.ready and not health.has(state, name, Part.INBOUND)
     return NodeLine(
         name, node.address, node.incarnation, node.alive, ready, node.draining, False, node.capacity, state.used.get(name, 0),
         capacity.withheld(state, name), len(state.copies_at.get(name, ())), link.tiers if link is not None else (),
-        link.stuck if link is not None and not turn.tenant else (),
+        link.stuck if link is not None and not turn.tenant else (), health.of_node(state, name),
     )  # fmt: skip
 
 

@@ -19,7 +19,7 @@ from ..answers import Answered, Route
 from ..commands import Command, Spec
 from ..ids import NO_COPY, Cause, CopyId, GroupId, HoldId, HoldKind, NodeName, Peer, Reason, Role, SessionId, State, Tier
 from ..plain import added
-from ..reports import InventoryEntry, StoreScanned, TierFill
+from ..reports import InventoryEntry, StoreScanned, Symptom, TierFill
 from .policies import ADAPTIVE, AFFINITY, PLACEMENTS, POLICIES, Watermarks, Weights
 from .reuse import ReuseModel
 
@@ -281,6 +281,7 @@ class Link:
     """The last `Identify`, behind the last order before it that was none (`adopting.py`)."""
     strange: bool = False
     """Its last whole inventory had copies that are in no record, and are to be freed."""
+    symptoms: tuple[Symptom, ...] = ()
 
 
 @define

@@ -61,8 +61,9 @@ def take_free_object(turn: Turn, order: Order, body: FreeObject) -> None:
 
 
 def take_scan(turn: Turn, order: Order, body: Scan) -> None:
-    """`Scan`: one listing at a time per store and order; a listing that fails is ordered again by the directory."""
-    if body.store in turn.config.stores:
+    """`Scan`: one listing at a time per store and shard. The directory repeats an order that was skipped or has failed."""
+    running = [(work.store, work.order[0]) for work in turn.state.works.values() if work.kind is Kind.LIST]
+    if body.store in turn.config.stores and (body.store, order.shard) not in running:
         stamp = (order.shard, order.term, order.incarnation, order.number)
         job = turn.begin(Kind.LIST, CopyId(order.shard, 0, 0), Tier.REMOTE_SSD, store=body.store, order=stamp)
         turn.transfer(ListStore(job, body.store, body.sought))

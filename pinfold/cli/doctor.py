@@ -237,6 +237,12 @@ def _cluster(settings: Settings, origins: Mapping[str, str], timeout_ms: int) ->
         if line.stuck:
             found.append(Finding("node", WARN, f"{line.node} is stuck: {line.stuck[0]} (`pinfold status`)"))
         why = probe.why_unreached(line.address) if line.alive else ""
+        found += [Finding("node", FAIL, f"{line.node}: {symptom.detail}") for symptom in line.symptoms]
+        if line.alive and not why:
+            try:
+                probe.node_status(line.address, 2 * timeout_ms, client_key(settings.keys.file))
+            except WorldError:
+                why = "the port is open, but the node does not respond"
         if why:
             what = f"{line.node} is unreachable from this host at {line.address}: {why}. Check the firewall and node.advertise"
             found.append(Finding("node", FAIL, what))

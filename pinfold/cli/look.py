@@ -71,6 +71,8 @@ def status(given: Given, node: str, during: int) -> None:
             speed["reserve_bytes"] = {line.node: _reserve(line) * SLOT_BYTES for line in report.nodes if not line.store}
             speed["prefix_hit_rate"] = usable = prefix_hit_rate(seen)
             lines = [] if usable is None else [f"usable-prefix hit rate {usable:.1%}"]
+            speed["unhealthy"] = unhealthy = _unhealthy(report, silent)
+            lines += [f"unhealthy: {', '.join(unhealthy)}"] if unhealthy else []
             given.data(plain(report) | speed, lambda: _status_lines(report, lines + _speed_lines(hit_rate(seen), silent, gone)))
             return
         address = next((line.address for line in report.nodes if line.node == node and not line.store), None)
@@ -95,6 +97,16 @@ def _speed_lines(rate: float | None, silent: list[NodeName], found: list[Step]) 
     return lines
 
 
+def _unhealthy(report: answers.StatusReport, silent: list[str]) -> list[str]:
+    """The names of all parts with a problem."""
+    names = {*silent, DIRECTORY} if report.trouble else set(silent)
+    for line in report.nodes:
+        names.update(symptom.subject or line.node for symptom in line.symptoms)
+        if not (line.alive and line.ready) or any(fill.short for fill in line.tiers):
+            names.add(line.node)
+    return sorted(names)
+
+
 def _status_lines(report: answers.StatusReport, speed: list[str]) -> list[str]:
     lines = [f"store {report.store_id}: {report.groups} groups, {report.sessions} sessions, {report.holds} holds"]
     lines += ["in-memory metadata: a restart rebuilds it and ends all sessions"] if report.medium == "memory" else []
@@ -102,7 +114,7 @@ def _status_lines(report: answers.StatusReport, speed: list[str]) -> list[str]:
     counters = dict(report.counters)
     lines += [OPEN] if counters.get("process.without_keys") else []
     for line in report.nodes:
-        standing = "store" if line.store else standing_of(line.alive, line.ready, line.draining)
+        standing = "store" if line.store else standing_of(line.alive, line.ready, line.draining, bool(line.symptoms))
         tiers = " ".join(f"{fill.tier.name} {_room(fill.used + fill.overhead, fill.capacity)}" for fill in line.tiers)
         fill = f"{_room(line.used, line.capacity)} in {line.copies} copies"
         kept = _reserve(line)
@@ -111,6 +123,7 @@ def _status_lines(report: answers.StatusReport, speed: list[str]) -> list[str]:
         lacking = [(fill.tier.name, about_size(fill.short * SLOT_BYTES)) for fill in line.tiers if fill.short]
         lines += [f"{'':12} short     the {tier} disk is {size} short of its configured capacity" for tier, size in lacking]
         lines += [f"{'':12} stuck     {guard}" for guard in line.stuck]
+        lines += [f"{'':12} symptom   {symptom.detail}" for symptom in line.symptoms]
     for tenant in [name.removeprefix(f"{TENANT}used.") for name in counters if name.startswith(f"{TENANT}used.")]:
         used, quota = (about_size(counters[f"{TENANT}{what}.{tenant}"]) for what in ("used", "room"))
         lines.append(f"{tenant:12} tenant    {used}/{quota}")

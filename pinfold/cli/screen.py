@@ -111,7 +111,7 @@ class Top(App[None]):
 
 def _tiers(sight: Sight) -> Rows:
     for line in sight.nodes:
-        how = "store" if line.store else standing_of(line.alive, line.ready, line.draining)
+        how = "store" if line.store else standing_of(line.alive, line.ready, line.draining, bool(line.symptoms))
         fills = [(fill.tier.name, fill.used, fill.capacity) for fill in line.tiers] or [("", line.used, line.capacity)]
         for number, (tier, used, capacity) in enumerate(fills):
             full = round(BAR * used / capacity) if capacity else 0

@@ -73,5 +73,7 @@ class Sights:
         )  # fmt: skip
 
 
-def standing_of(alive: bool, ready: bool, draining: bool) -> str:
+def standing_of(alive: bool, ready: bool, draining: bool, has_symptoms: bool = False) -> str:
+    if has_symptoms and not (ready and draining):
+        return "degraded"
     return "lapsed" if not alive else "coming" if not ready else "draining" if draining else "ready"

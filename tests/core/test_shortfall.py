@@ -170,6 +170,7 @@ def test_status_and_doctor_say_whose_disk_is_short(monkeypatch: pytest.MonkeyPat
     assert "             short     the SSD disk is 200KiB short of its configured capacity" in _status_lines(report, [])
     monkeypatch.setattr(probe, "status", lambda *_: report)
     monkeypatch.setattr(probe, "why_unreached", lambda _: "")
+    monkeypatch.setattr(probe, "node_status", lambda *_: None)
     settings = load({}).settings
     found = {finding.what: (finding.verdict, finding.sentence) for finding in _cluster(settings, {}, 1_000)[0]}
     assert found["groups"] == ("fail", "new groups are refused: the disk is full")

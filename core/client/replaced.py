@@ -1,0 +1,26 @@
+"""Follows a redeployed cluster: everything that the client knows refers to the old one, whose IDs the new one reuses."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from ..errors import Refusal
+from . import session, steps, wire
+from .wire import Turn
+
+REPLACED: Final = Refusal("SessionEnded", "another cluster now runs at this address; all holds are lost", check="same_cluster")
+
+
+def start_over(turn: Turn) -> None:
+    """Fail the calls in flight and report all holds as lost. Nothing that names an old ID may reach the new cluster."""
+    state = turn.state
+    for record in list(state.calls.values()):
+        steps.give_up(turn, record, REPLACED, definite=False)
+    session.session_over(turn, REPLACED)
+    for exchange in list(state.exchanges.values()):
+        wire.drop(turn, exchange)
+    for table in (state.queue, state.routes, state.left, state.breakers, state.heard, state.node_names, turn.sends, turn.news):
+        table.clear()
+    state.term = state.revision = 0
+    state.old_sessions = tuple(dict.fromkeys([hold.session for hold in state.lost_holds]))
+    turn.count("clusters_replaced")

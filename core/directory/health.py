@@ -1,0 +1,45 @@
+"""Interprets the symptoms that nodes report. They are preferences: with no healthy alternative, a sick part is still used."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from ..ids import NodeName
+from ..reports import Part, Symptom
+from .state import DirectoryState
+
+OF_THE_NODE: Final = (Part.INBOUND, Part.LATENCY, Part.DISK)
+
+
+def has(state: DirectoryState, node: NodeName, *parts: Part, subject: str = "") -> bool:
+    link = state.links.get(node)
+    return link is not None and bool(link.symptoms) and any(one.part in parts and one.subject == subject for one in link.symptoms)
+
+
+def is_avoided(state: DirectoryState, node: NodeName) -> bool:
+    """Whether new copies should go elsewhere: this node is sick, and a healthy one takes them."""
+    return has(state, node, *OF_THE_NODE) and any(
+        link.ready and not state.nodes[name].draining and not has(state, name, *OF_THE_NODE) for name, link in state.links.items()
+    )
+
+
+def store_fails(state: DirectoryState, node: NodeName, store: NodeName) -> bool:
+    return has(state, node, Part.STORE, subject=store)
+
+
+def cut_off_from(state: DirectoryState, source: NodeName) -> tuple[NodeName, ...]:
+    """The nodes that cannot fetch from a node or store."""
+    subject = state.nodes[source].address if source in state.nodes else source
+    return tuple([name for name in state.links if has(state, name, Part.PEER, Part.STORE, subject=subject)])
+
+
+def of_node(state: DirectoryState, node: NodeName) -> tuple[Symptom, ...]:
+    """A node's symptoms for `status`. Peers are named, and left out once their lease has expired."""
+    found: list[Symptom] = []
+    for one in state.links[node].symptoms if node in state.links else ():
+        if one.part is Part.PEER:
+            peers = [peer.name for peer in state.nodes.values() if peer.alive and peer.address == one.subject]
+            found += [Symptom(Part.PEER, peer, f"gets no response from node {peer}") for peer in peers]
+        else:
+            found.append(one)
+    return tuple(found)
