@@ -7,6 +7,7 @@ import os
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from itertools import takewhile
 from multiprocessing.connection import Connection
@@ -32,14 +33,15 @@ def key(name: str) -> pinfold.Key:
 
 
 class Pinfold:
-    """Like the engine adapters, it pins the hits until the request ends."""
+    """Like the engine adapters, it pins the hits until the request ends, and releases them in the background."""
 
     def __init__(self, system: str, address: str, memory: memoryview) -> None:
         self.cache = pinfold.connect(address, make_wire=FarWire if system == TCP else None)
+        self.background, self.request = ThreadPoolExecutor(1), 0
 
     def find(self, names: list[str]) -> int:
         self.keys = list(map(key, names))
-        return self.cache.find_prefix(self.keys, request="r")
+        return self.cache.find_prefix(self.keys, request=str(self.request))
 
     def load(self, rows: Rows) -> int:
         return len(self.cache.load_prefix(self.keys[: len(rows)], rows))
@@ -49,7 +51,8 @@ class Pinfold:
         return ["lost" if isinstance(each, Exception) else "stored" if each.created else "existed" for each in done]
 
     def end(self) -> None:
-        self.cache.release_request("r")
+        self.background.submit(self.cache.release_request, str(self.request))
+        self.request += 1
 
 
 class Redis:

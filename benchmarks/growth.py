@@ -209,5 +209,5 @@ def run(size: Size) -> Found:
     few, many = measured
     rows = [(name, few[name], figure) for name, figure in many.items()]
     head = ("", f"{FEW:,} groups", f"{size.groups:,}")
-    table = Table("Processor time of the directory as it grows; ms: the longest step", head, rows)
+    table = Table("Directory CPU time by size (ms: the longest step)", head, rows)
     return Found("One directory in one process, one node, one-block groups.", tables=[table])

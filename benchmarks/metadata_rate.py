@@ -27,15 +27,15 @@ ME = Peer("client/bench")
 LEASE_MS = 60_000
 ANSWER_MS = 10_000
 SHAPES = (
-    ("1 under way", (1, 1), (1, 1), 0.7),
-    ("64 under way", (64, 1), (64, 1), 1.2),
-    ("256 under way", (256, 1), (256, 1), 1.5),
-    ("256, ours in batches of 32", (8, 32), (256, 1), 3.0),
+    ("1 in flight", (1, 1), (1, 1), 0.7),
+    ("64 in flight", (64, 1), (64, 1), 1.2),
+    ("256 in flight", (256, 1), (256, 1), 1.5),
+    ("256, pinfold in batches of 32", (8, 32), (256, 1), 3.0),
     ("256, both in batches of 32", (8, 32), (8, 32), 0.0),
 )
 """Messages under way and commands in each, of ours and of etcd; and the bar."""
 
-PROMISES = {1: "in the log on disk, which more members could share", 32: "the same, and all 32 or none"}
+PROMISES = {1: "synced to its log", 32: "synced to its log, one transaction per batch"}
 
 
 class Session:
@@ -104,7 +104,7 @@ def puts(etcd: peers.Etcd, flight: int, batch: int, seconds: float) -> Slice:
 
 
 def run(size: Size) -> Found:
-    found = Found("Commands a second of one client process; ours without the client library, etcd (one member) through aetcd.")
+    found = Found("One client process; pinfold without the client library, etcd (one member) through aetcd.")
     with TemporaryDirectory(prefix="pinfold-bench-") as folder, ExitStack() as stack:
         etcd = peers.enter(stack, peers.etcd(Path(folder, "etcd")), found.missing)
         cluster = stack.enter_context(LocalCluster(ClusterOptions(("n1",), Path(folder, "pinfold"), VALUES, stores=())))
@@ -112,7 +112,7 @@ def run(size: Size) -> Found:
             cache.put_many([(key(number), [BLOCK]) for number in range(KNOWN)])
         session = Session(stack.enter_context(ClientWire(ME)), cluster.endpoint)
         for name, own, theirs, bar in SHAPES:
-            promise = "each command checked, applied once however often it is sent, on disk"
+            promise = "validated, applied exactly once, synced"
             ours = Side("pinfold", promise, partial(session.work, *own, size.slice_s))
             peer = etcd and Side("etcd", PROMISES[theirs[1]], partial(puts, etcd, *theirs, size.slice_s))
             found.lines.append(compare(name, ours, peer, size.rounds, bar))

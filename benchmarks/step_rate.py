@@ -98,12 +98,12 @@ def warm(megabytes: int) -> list[list[int]]:
 def run(size: Size) -> Found:
     ballast = warm(WARM_MEGABYTES)
     make, name, missing = reference_manager.best()
-    found = Found("Cycles a second in one process, without wire and disk; one-block groups.", missing=missing)
+    found = Found("One process, no network or disk; one-block groups.", missing=missing)
     for kind, bar in BARS.items():
         for batch in BATCHES:
-            ours = Side("pinfold", "checked by the table, ready to be committed", partial(cycles, kind, batch, size.cycles))
+            ours = Side("pinfold", "validated and ready to commit", partial(cycles, kind, batch, size.cycles))
             theirs = partial(reference_manager.cycles, make, kind.removesuffix("_run"), batch, size.cycles, size.slice_s)
-            peer = Side(name, "counts of references", theirs)
+            peer = Side(name, "reference counts", theirs)
             found.lines.append(compare(f"{kind}, batch {batch}", ours, peer, size.rounds, 0.0 if name == "vLLM" else bar))
     assert ballast
     return found

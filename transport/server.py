@@ -17,6 +17,9 @@ from .queues import Seat
 from .reactor import Connection
 from .runs import RunReceiver, Sink, private_buffers
 
+STALL_MS = 2_000
+"""How long a silent sender keeps its connection, and so its buffer, while others wait for one."""
+
 
 class ServerWire(Listener):
     """A `Listener`, with the same arguments, that also accepts runs (`runs.py`). Their writes come out of `poll` one by one."""
@@ -114,7 +117,7 @@ class ServerWire(Listener):
         for pipe, receiver in list(self._receivers.items()):
             if receiver.items:
                 self._selector.used(pipe.fd)  # delivers the complete writes of a stalled run
-                if now_ms - receiver.active_ms >= self.limits.assembly_ms:
+                if now_ms - receiver.active_ms >= (STALL_MS if self._paused else self.limits.assembly_ms):
                     pipe.over = True
 
     def _end_near(self, pipe: Pipe) -> None:

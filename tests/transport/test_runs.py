@@ -101,3 +101,16 @@ def test_an_invalid_run_costs_only_its_connection(sharing, client, fault):
     assert run(client, sharing, until=lambda got: got or pipe.over) == []
     assert fault in sharing.take_problems()[0].detail
     assert pipe_of(client, sharing) is not pipe
+
+
+@same_host
+def test_a_stalled_sender_is_dropped_when_others_wait_for_buffers(wires, client, monkeypatch):
+    monkeypatch.setattr("pinfold.transport.server.STALL_MS", 100)
+    server, other = wires(ServerWire), wires(type(client), "client/b")
+    server.sink = lambda source, *rest: private_buffers(source, *rest) if source == next(iter(server.receiving())) else None
+    pipe_of(client, server)
+    client.lend(server.address, write(1, bytes(32 * MIB)))
+    client.poll(0)
+    run(server, until=lambda _: server.receiving())
+    other.lend(server.address, write(2, bytes(MIB)))
+    assert [source for source, _ in run(other, server, until=arrived(1))] == ["client/b"]
