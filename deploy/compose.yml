@@ -4,8 +4,8 @@
 name: pinfold
 
 x-pinfold: &pinfold
-  build: {context: .., dockerfile: deploy/Containerfile}
   image: pinfold
+  pull_policy: never
   network_mode: host
   restart: unless-stopped
   stop_grace_period: 1m # a node flushes memory to SSD on shutdown (node.stop_limit)
@@ -16,6 +16,8 @@ x-pinfold: &pinfold
 services:
   keys: # creates the access keys on first start
     <<: *pinfold
+    build: {context: .., dockerfile: deploy/Containerfile} # only here: concurrent builds of one tag collide
+    pull_policy: build
     command: keys cluster /etc/pinfold --nodes n1,n2 --endpoints tcp://127.0.0.1:7400
     depends_on: {}
     environment: {}

@@ -7,7 +7,6 @@ spec:
   clusterIP: None
   selector: {app: pinfold-node}
   ports: [{name: pinfold, port: 7401}]
-  publishNotReadyAddresses: true # the directory must reach a node before the node is ready
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -47,7 +46,9 @@ spec:
             - --set=node.ephemeral=true
           env:
             - {name: PINFOLD_NODE_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
-            - {name: PINFOLD_NODE_ADVERTISE, value: "tcp://$(PINFOLD_NODE_NAME).pinfold-node:7401"}
+            # Not the pod's DNS name, which appears only after postStart and does not resolve in other namespaces.
+            - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+            - {name: PINFOLD_NODE_ADVERTISE, value: "tcp://$(POD_IP):7401"}
             - {name: PINFOLD_CONFIG, value: /etc/pinfold/pinfold.toml}
             - {name: PINFOLD_KEYS_FILE, value: /etc/pinfold/node.key}
           lifecycle:
@@ -56,7 +57,7 @@ spec:
           ports: [{name: pinfold, containerPort: 7401}, {name: metrics, containerPort: 9400}]
           livenessProbe: {httpGet: {path: /livez, port: metrics}, periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 6}
           readinessProbe: {httpGet: {path: /readyz, port: metrics}, timeoutSeconds: 5}
-          resources: {requests: {cpu: "2", memory: 6Gi}} # --dram plus process overhead
+          resources: {requests: {cpu: "2", memory: 6Gi}, limits: {memory: 6Gi}} # --dram plus process overhead
           volumeMounts:
             - {name: keys, mountPath: /etc/pinfold/pinfold.toml, subPath: pinfold.toml}
             - {name: keys, mountPath: /etc/pinfold/node.key, subPathExpr: node-$(PINFOLD_NODE_NAME).key}

@@ -13,6 +13,7 @@ import click
 from attrs import define, field
 
 from ..processes.serving import ProcessHost, guarded
+from ..settings.memory import why_too_large
 from ..settings.sources import ConfigError
 from .shared import NODES, F, Given, pass_given, sets, shared
 
@@ -105,6 +106,8 @@ def up(given: Given, nodes: tuple[str, ...], data: Path | None, keys: bool, pare
     from ..processes.cluster import ClusterOptions, LocalCluster
 
     config = given.config
+    if why := why_too_large(config.settings.node.dram_bytes, len(nodes)):
+        raise click.UsageError(why)
     log = given.log("up")
     chosen = config.origins["directory.bind"] != "default"
     options = ClusterOptions(nodes=nodes, data=data, endpoint=config.settings.directory.bind if chosen else "", keys=keys)

@@ -29,6 +29,8 @@ from ..loops.roles import NODE, Roles
 from ..metrics.traces import tracer
 from ..settings import Settings
 from ..settings.keys import KeyFileError, server_key
+from ..settings.memory import why_too_large
+from ..settings.sources import ConfigError
 from ..transport.keys import Guests, key_of
 from ..transport.landing import keep_frames_on_heap
 from ..transport.zmq import ServerWire
@@ -65,8 +67,10 @@ class NodeProcess:
         self._roles: Roles | None = None
 
     def run(self) -> int:
-        """Serve until asked to end; the exit code. Raises TierError, CannotBind."""
+        """Serve until asked to end; the exit code. Raises ConfigError, TierError, CannotBind."""
         own = self.settings.node
+        if why := why_too_large(own.dram_bytes):
+            raise ConfigError(why)
         keep_frames_on_heap()
         with ExitStack() as stack:
             tiers, stores = self._open_tiers(stack)

@@ -101,6 +101,12 @@ def test_what_is_built_and_mounted_is_there() -> None:
                 assert place in made, "else the new volume belongs to root"
 
 
+def test_the_image_is_built_once_and_never_pulled():
+    ours = {name: ("build" in each, each["pull_policy"]) for name, each in SERVICES.items() if each["image"] == "pinfold"}
+    assert ours.pop("keys") == (True, "build")
+    assert set(ours.values()) == {(False, "never")}
+
+
 def test_compose_takes_it() -> None:
     found = shutil.which("docker-compose")
     if found is None:

@@ -69,7 +69,9 @@ class Pod:
         self.name, self.folder, self.names = name, folder / name, names
         self.environment = os.environ | {"PATH": f"{PINFOLD.parent}:{os.environ['PATH']}"}
         for variable in self.container["env"]:
-            self.environment[variable["name"]] = self.moved(variable.get("value", name))
+            fields = {"metadata.name": name, "status.podIP": names[name]}
+            value = variable.get("value") or fields[variable["valueFrom"]["fieldRef"]["fieldPath"]]
+            self.environment[variable["name"]] = self.moved(value)
         secrets = {volume["name"]: volume["secret"] for volume in PODS[of]["volumes"] if "secret" in volume}
         for mount in self.container["volumeMounts"]:
             there, part = Path(self.moved(mount["mountPath"])), mount.get("subPath", mount.get("subPathExpr"))
@@ -82,10 +84,10 @@ class Pod:
             key.chmod(0o440)  # as a secret's volume has them
 
     def moved(self, text: str) -> str:
-        """The same, with each variable, absolute path, and name of a host."""
-        text = text.replace("$(PINFOLD_NODE_NAME)", self.name).replace("0.0.0.0", self.names[self.name])
-        for name, address in self.names.items():
-            text = re.sub(rf"(?<=//){name}(\.pinfold-node)?(?=:)", address, text)
+        """Expand variables, paths and the directory's service name. Pod names do not resolve before postStart ends."""
+        text = re.sub(r"\$\((\w+)\)", lambda found: self.environment[found[1]], text).replace("0.0.0.0", self.names[self.name])
+        text = text.replace("//pinfold-directory:", f"//{self.names['pinfold-directory']}:")
+        assert not re.search(r"tcp://(?!127\.)", text)
         return below(self.folder, text)
 
     @contextmanager
