@@ -31,6 +31,7 @@ from .base import (
     StoreError,
     StoreFenced,
     StoreForeign,
+    StoreFull,
     StoreIdentity,
 )
 from .lmdb_database import Batch, Database, Overtaken, inspect, peek
@@ -51,7 +52,7 @@ TERM_KEY: Final = b"\0term"
 OPENS_KEY: Final = b"\0opens"
 VERSIONS_KEY: Final = b"\0versions"
 FILE_KEY: Final = b"\0file"
-"""The number of the file in its file system: a copy of the store has another one."""
+"""The number of the file in its file system: a copy of the store has another one, and a backup has none."""
 
 _handles: weakref.WeakSet[LmdbStore] = weakref.WeakSet()
 
@@ -91,6 +92,7 @@ class LmdbStore(MetadataStore):
         self._codec = RecordCodec(schema, check=check, versions=versions, migrations=migrations)
         self._path = Path(os.path.realpath(path))
         self._term = 0
+        self._opening_is_due = False
         self._lock: WriterLock | None = None
         has_data = prepare(self._path, create=create and not readonly)
         try:
@@ -134,7 +136,8 @@ class LmdbStore(MetadataStore):
 
     def _begin(self, *, new: bool, copied: bool) -> None:
         """Make one durable commit at each opening. An earlier writer may not have known whether its last commit was durable;
-        after this one, all that is seen now is durable, before anybody acts on it."""
+        after this one, all that is seen now is durable, before anybody acts on it. On a full disk an existing store opens for
+        reading, and `fence` makes this commit."""
         file = self._file()
         if self.is_copy and not copied:
             what = f"the store in {self._path} is a copy and may be out of date"
@@ -150,7 +153,8 @@ class LmdbStore(MetadataStore):
             batch = dict(Journal(self._database).folding(batch))
             batch.update(self._codec.migrated(self._rows()))
         outcome, failure = self._database.write(batch)
-        if outcome is not Outcome.DONE:
+        self._opening_is_due, self.failure = outcome is not Outcome.DONE, failure
+        if self._opening_is_due and (new or not isinstance(failure, StoreFull) or not self.term):
             raise failure or StoreError(f"cannot write to the store in {self._path}")
         self._journal = Journal(self._database)
         if new:
@@ -200,6 +204,10 @@ class LmdbStore(MetadataStore):
 
     def fence(self, term: int) -> None:
         self._database.check(writing=True)
+        if self._opening_is_due:
+            self._begin(new=False, copied=True)
+            if self.failure is not None:
+                raise self.failure
         stored = self.term
         if 0 < term == self._term == stored:
             return
@@ -251,7 +259,8 @@ class LmdbStore(MetadataStore):
         target.parent.mkdir(parents=True, exist_ok=True)
         partial = Path(tempfile.mkdtemp(prefix=f".{target.name}.", dir=target.parent))
         try:
-            self._database.copy_to(partial, lambda key, value: unseal(key, value) is not None)
+            marked = {FILE_KEY: seal(FILE_KEY, b"backup")}  # `cp` over the original would keep its inode
+            self._database.copy_to(partial, lambda key, value: unseal(key, value) is not None, marked)
             partial.rename(target)
             sync_folder(target.parent)
         finally:

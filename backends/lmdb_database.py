@@ -344,9 +344,9 @@ class Database:
 
     # ---- copying ---------------------------------------------------------------------------------------------
 
-    def copy_to(self, folder: Path, intact: Callable[[bytes, bytes], bool]) -> None:
+    def copy_to(self, folder: Path, intact: Callable[[bytes, bytes], bool], replaced: Mapping[bytes, bytes] = {}) -> None:
         """Write one snapshot, durably, as a new file in the empty `folder`. Raises StoreDamaged at the first entry that is not
-        `intact`, and as `batches`."""
+        `intact`, and as `batches`. The entries in `replaced` get those values."""
         try:
             with lmdb.open(str(folder), map_size=self.map_bytes, mode=0o640, sync=False, lib_version=LIBRARY) as env:
                 for batch in self.batches():
@@ -354,7 +354,7 @@ class Database:
                         for key, value in batch:
                             if not intact(key, value):
                                 raise StoreDamaged(f"the entry {key!r} in {self.folder} is damaged; no copy was made")
-                            transaction.put(key, value, append=True)
+                            transaction.put(key, replaced.get(key, value), append=True)
                 env.sync(True)
             (folder / READERS_NAME).unlink(missing_ok=True)
             sync_folder(folder)

@@ -40,6 +40,9 @@ CLOSED_NAME: Final = "closed"
 OURS: Final = frozenset((LOCK_NAME, DATA_NAME, READERS_NAME, CLOSED_NAME, "lost+found"))
 """What the folder of a new store may hold already: our own files, if an earlier creation was cut short, and an empty disk's."""
 
+RESTORE_PREFIXES: Final = (".restoring", "before-")
+"""Folders that `pinfold restore` creates inside the store's folder."""
+
 CLOSED_BYTES_MAX: Final = 2**31
 """Of a larger file no note is made: to read it takes seconds."""
 
@@ -109,7 +112,7 @@ def prepare(folder: Path, *, create: bool) -> bool:
             return True
     except OSError as error:
         raise from_os_error(error, folder, "use") from error
-    foreign = [name for name in names if name not in OURS]
+    foreign = [name for name in names if name not in OURS and not name.startswith(RESTORE_PREFIXES)]
     if foreign:
         shown = ", ".join(foreign[:3]) + (", ..." if len(foreign) > 3 else "")
         raise StoreForeign(f"{folder} holds other files ({shown}) and no store; use an empty folder")

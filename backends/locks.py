@@ -38,8 +38,9 @@ class WriterLock:
                 holder = os.pread(self._descriptor, 32, 0).decode("ascii", "replace").strip()
                 self.let_go()
                 raise LockHeld(holder or "unknown")
-        os.ftruncate(self._descriptor, 0)
-        os.pwrite(self._descriptor, b"%d\n" % os.getpid(), 0)
+        with suppress(OSError):  # the process ID is only for messages, and the disk may be full
+            os.ftruncate(self._descriptor, 0)
+            os.pwrite(self._descriptor, b"%d\n" % os.getpid(), 0)
         _locks.add(self)
 
     def is_at_its_path(self) -> bool:

@@ -20,7 +20,7 @@ from typing import Any, Final, get_args
 
 from attrs import evolve, frozen
 
-from ..backends.base import MetadataStore, StoreError, StoreFenced
+from ..backends.base import MetadataStore, StoreError, StoreFenced, StoreFull
 from ..core import answers, commands, events, reports
 from ..core.client.numbers import gives_back
 from ..core.directory import Directory
@@ -78,6 +78,8 @@ class Identity:
     shard: int = 0
     shards: int = 1
     cluster: str = ""
+    floor: Callable[[], int] = int
+    """Returns the lowest revision to continue from after opening the store (`Directory.start`)."""
 
 
 def is_reserved(message: Any) -> bool:
@@ -133,11 +135,18 @@ class DirectoryLoop:
 
     # ---- a term ----------------------------------------------------------------------------------------------
 
-    def begin(self, store: MetadataStore) -> None:
-        """Start a term from what `store` has. Raises TermEnded or StoreError if that can't be written."""
-        self.store = store
+    def begin(self, store: MetadataStore, *, even_if_full: bool = False) -> None:
+        """Start a term from what `store` has. Raises TermEnded or StoreError if that can't be written. With `even_if_full`, a
+        full store serves queries until it has space."""
+        self.store, self._begun_ms = store, self.now()
         self._read_store()
-        self._claim_term()
+        self._floor = self._identity.floor()
+        try:
+            self._claim_term()
+        except (TermEnded, StoreFull) as error:
+            if not (even_if_full and error.definite):
+                raise
+            self._note_trouble(str(store.failure or error))
 
     def _read_store(self) -> None:
         """A machine in the state that is durable. Until its term is claimed it answers queries only."""
@@ -153,9 +162,10 @@ class DirectoryLoop:
         """Begin the machine's term. Its first words leave after they are durable (DUR-1)."""
         self._ask_store()
         now, state = self.now(), self.machine.state
-        self.driver.hold(self.machine.start(now, self.store.term, self._identity.cluster))
+        started = self.machine.start(now, self.store.term, self._identity.cluster, self._floor)
         self.store.fence(state.meta.term)
         self._claimed = state.meta.term
+        self.driver.hold(started)
         self.driver.flush()
         self.begun = True
         self._begun_ms = now
@@ -209,6 +219,7 @@ class DirectoryLoop:
         self._read_store()
         try:
             self._claim_term()
+            self._tries_room = self._trouble_until > 0  # space has appeared since the last attempt: do not wait for a put
         except (TermEnded, StoreError) as error:
             if isinstance(error, StoreFenced) or not error.definite:
                 raise

@@ -31,6 +31,7 @@ from .backends.ssd import disk_of_a_node
 from .backends.tier import DeviceBuffer
 from .client import Connection, start
 from .client.device import LocalDevice
+from .core.directory.restoring import floor_at
 from .core.directory.state import FORMAT, RECORD_TYPES
 from .core.driver import TermEnded
 from .core.errors import PeerError, WorldError
@@ -198,7 +199,8 @@ class _Wire(_Port):
 
         made: Any = _Port(DIRECTORY, ports)
         store = open_store()
-        whose = Identity(cluster=store.identity.store_id)
+        floor = floor_at(time.time_ns()) if store.term else 0  # the folder may be a copy whose disk tier is newer
+        whose = Identity(cluster=store.identity.store_id, floor=lambda: floor)
         loop = DirectoryLoop(settings.directory_config(), self._host, made, open_store, log, identity=whose)
         try:
             loop.begin(store)
@@ -352,6 +354,6 @@ def _numbers(path: Path) -> MetadataStore:
     from .backends.lmdb import LmdbStore
 
     try:
-        return LmdbStore(path, RECORD_TYPES, owner="directory/0", versions=FORMAT)
+        return LmdbStore(path, RECORD_TYPES, owner="directory/0", versions=FORMAT, copied=True)
     except StoreBusy as error:
         raise StoreBusy(f"{error}: to share a cache between processes, use `pinfold up` and `pinfold.connect`") from None

@@ -40,6 +40,7 @@ from . import (
     ranking,
     reconcile,
     restoring,
+    rollback,
     sessions,
     usage,
 )
@@ -122,11 +123,12 @@ class Directory:
         state.purges.update(tables.get(effects.PURGES, {}))
         return state
 
-    def start(self, now: int, claimed: int = 0, cluster: str = "") -> Ready:
+    def start(self, now: int, claimed: int = 0, cluster: str = "", floor: int = 0) -> Ready:
         """Begin a new term, which is persisted before any message is sent. Leases are reset to their full length, once.
 
         `claimed` is the highest term ever claimed at the store (`MetadataStore.term`), which exceeds the recorded term if a
-        process crashed before its first commit. `cluster` sets the cluster ID if there is none yet.
+        process crashed before its first commit. `cluster` sets the cluster ID if there is none yet. Revisions continue from
+        `floor`, if that is higher. Derive it from the wall clock to detect a rolled-back store (`restoring.floor_at`).
         """
         state = self.state
         meta = state.meta
@@ -150,12 +152,14 @@ class Directory:
         if cluster and OWN not in state.marks:
             state.marks[OWN] = Mark(cluster)
             fixed.append((effects.MARKS, OWN, state.marks[OWN]))
+        fixed += rollback.skip_to(state, floor)
         return Ready((*fixed, (effects.META, effects.META, state.meta)), alarm=now)
 
     def restore(self, now: int, beyond: int, *, cluster: str = "", adopt: bool = True) -> Ready:
         """Like `start`, for a store restored from a backup or a blank one. Fences all earlier sessions and registrations.
         `beyond` must exceed every revision issued so far (`restoring.beyond`). With `adopt`, unrecorded data on nodes and shared
         stores is recovered; otherwise it is freed."""
+        cleared = rollback.clear(self.state)
         started = self.start(now, beyond, cluster)
         meta = self.state.meta
         turn = Turn(self.state, self.config, meta.clock_ms, revision=beyond)
@@ -164,7 +168,7 @@ class Directory:
         restoring.renew_epochs(turn)
         self.state.meta = Meta(meta.store_id, meta.shard, meta.shards, meta.term, turn.revision, meta.clock_ms)
         invariants.check_all(self.state, self.config)
-        return Ready((*started.persist, *turn.persist, (effects.META, effects.META, self.state.meta)), alarm=now)
+        return Ready((*cleared, *started.persist, *turn.persist, (effects.META, effects.META, self.state.meta)), alarm=now)
 
     def copy(self) -> Directory:
         """Return an independent directory in the same state."""

@@ -24,7 +24,7 @@ from ..reports import (
     StoreScanned,
     TierChanged,
 )
-from . import adopting, membership, moving
+from . import adopting, membership, moving, rollback
 from .indexes import ids_after
 from .ledger import authority_of, copy_in, happen, order_freeing, order_making, order_scan, read_off
 from .rows import Known
@@ -58,6 +58,9 @@ def report(turn: Turn, event: Report) -> None:
 
 def heartbeat(turn: Turn, event: Heartbeat) -> None:
     """Facts that it repeats come first: they are confirmed by its answer. Most of them were heard before."""
+    rollback.check_heartbeat(turn, event)
+    if turn.state.halted:
+        return
     node = membership.is_current(turn, event.node, event.incarnation)
     if node is not None:
         for fact in event.facts:
@@ -164,7 +167,7 @@ def inventory(turn: Turn, event: Inventory) -> None:
         if arriving is not None and arriving.snapshot > event.snapshot and arriving.incarnation == event.incarnation:
             return
         arriving = Parts(*stamp, ())
-    if any(_regressed(turn, node.name, entry.copy) for entry in event.entries if entry.copy.revision > state.meta.revision):
+    if any(_regressed(turn, node.name, entry.copy) for entry in event.entries if entry.copy not in state.group_of):
         return
     parts = (*(part for part in arriving.parts if part[0] != event.part), (event.part, event.entries))
     if len(parts) < event.parts:
@@ -320,10 +323,9 @@ def _regressed(turn: Turn, place: NodeName, copy_id: CopyId) -> bool:
     It is compared with the revision before this step: what the step itself decides must not make an id look old.
     """
     meta = turn.state.meta
-    if copy_id.shard != meta.shard or copy_id.revision <= meta.revision:
+    if copy_id.shard != meta.shard or not rollback.was_never_issued(turn.state, copy_id.revision):
         return False
-    older = f"StoreRegressed: {place} has {copy_id}, the store ends at revision {meta.revision}"
-    turn.state.halted = f"{older}: the metadata is out of date. Run `pinfold restore` to recover the newer groups"
+    rollback.halt(turn, f"{place} has {copy_id}")
     return True
 
 

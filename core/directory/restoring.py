@@ -33,6 +33,12 @@ def beyond(seconds: int) -> int:
     return seconds * PER_SECOND
 
 
+def floor_at(nanoseconds: int) -> int:
+    """As `beyond`, but exact within a second, and 0 for a clock that is out of range."""
+    floor = nanoseconds * PER_SECOND // 10**9
+    return 0 if floor >> REVISION_BITS else floor
+
+
 def forget(turn: Turn) -> None:
     """End what others may have gone on with."""
     state = turn.state

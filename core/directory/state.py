@@ -157,9 +157,11 @@ class Lease:
 @define
 class Mark:
     """That the folder of a node or store (the key is its name) bears the mark of `cluster`; "" for a node without a folder: it
-    has been here, that is all. Under OWN: which cluster this is."""
+    has been here, that is all. Under OWN: which cluster this is, and the evidence of rollbacks (`rollback.py`)."""
 
     cluster: str
+    skipped: tuple[int, ...] = added(())
+    regressed: str = added("")
 
 
 @define

@@ -11,13 +11,13 @@ from ..core.errors import Refusal, RefusalError
 from ..loops.roles import check_role
 from ..settings.keys import (
     KeyFileError,
+    editing,
     file_of,
     list_of,
     make_key,
     make_keys,
     read_key,
     read_list,
-    write_list,
     write_whole,
 )
 from ..settings.sources import CONFIG_NAME, dump
@@ -99,7 +99,8 @@ def add(given: Given, public: str, role: str) -> None:
             raise ValueError("a directory's key is part of its endpoint and does not belong on the allowlist")
     except ValueError as error:
         raise KeyFileError(str(error)) from None
-    write_list(file, read_list(file) | {public: role})
+    with editing(file) as roles:
+        roles[public] = role
     _tell(given, {public: role})
 
 
@@ -114,11 +115,10 @@ def remove(given: Given, who: str) -> None:
     Their connections are closed within a second.
     """
     file = list_of(given.config.settings.keys)
-    roles = read_list(file)
-    gone = {key: role for key, role in roles.items() if who in (key, role)}
-    if not gone:
-        raise RefusalError(Refusal("UnknownKey", f"{who} is not on the allowlist {file}"))
-    write_list(file, {key: role for key, role in roles.items() if key not in gone})
+    with editing(file) as roles:
+        gone = {key: roles.pop(key) for key, role in tuple(roles.items()) if who.strip() in (key, role)}
+        if not gone:
+            raise RefusalError(Refusal("UnknownKey", f"{who} is not on the allowlist {file}"))
     _tell(given, gone)
 
 

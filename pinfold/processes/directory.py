@@ -6,11 +6,13 @@ has the store, or the store has gone back in time (StoreRegressed).
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from typing import Any
 
 from ..backends.base import MetadataStore, StoreError
 from ..backends.ceiling import CeilingStore
+from ..core.directory.restoring import floor_at
 from ..core.directory.state import FORMAT, RECORD_TYPES
 from ..core.driver import TermEnded
 from ..loops.directory import DirectoryLoop, Identity
@@ -57,10 +59,15 @@ class DirectoryProcess:
         except BaseException:
             store.close()
             raise
+
+        def floor() -> int:
+            """A new cluster has no history, so its IDs start small."""
+            return floor_at(time.time_ns()) if own.cluster or loop.store.term else 0
+
         with ProcessHost(self._parent_fd) as host:
             loop = DirectoryLoop(
                 self.settings.directory_config(), host, wire, self._open_store, self.log, limits=self.settings.directory_loop(),
-                identity=Identity(own.shard, own.shards, own.cluster or store.identity.store_id),
+                identity=Identity(own.shard, own.shards, own.cluster or store.identity.store_id, floor),
                 roles=None if self._guests is None else Roles(self._guests),
             )  # fmt: skip
             loop.figures.tracer, loop.store = tracer(), store
@@ -69,7 +76,7 @@ class DirectoryProcess:
                 loop.figures.count("without_keys")
             try:
                 with metrics_page(own.metrics, DIRECTORY, host, loop.flat) as page:
-                    loop.begin(store)
+                    loop.begin(store, even_if_full=True)
                     self._announce(wire, loop, "" if page is None else page.url)
                     while (code := loop.turn()) is None:
                         pass

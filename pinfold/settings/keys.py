@@ -9,9 +9,11 @@ that is restored must not let in again who was turned out. The directory reads i
 
 from __future__ import annotations
 
+import fcntl
 import os
 import tomllib
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
@@ -21,6 +23,7 @@ from ..core.errors import WorldError
 from ..loops.roles import ADMIN, NODE, check_role
 from ..transport.keys import DIRECTORY, KeyPair, raw_of
 from . import KeySettings
+from .files import copy_owner, read_text, replace_text
 
 VARIABLE: Final = "PINFOLD_KEYS_FILE"
 LIST_NAME: Final = "allowed"
@@ -47,7 +50,7 @@ def read_key(file: Path) -> OwnKey:
     try:
         if file.stat().st_mode & 0o007:
             raise KeyFileError(f"the key {file} is world-readable: run chmod 600 {file}")
-        said = tomllib.loads(file.read_text(encoding="utf-8"))
+        said = tomllib.loads(read_text(file))
         check_role(said["role"])
         raw_of(said["public"])
         raw_of(said["secret"])
@@ -65,6 +68,8 @@ def write_key(file: Path, role: str, pair: KeyPair) -> None:
         file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         with os.fdopen(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", encoding="utf-8") as made:
             made.write(text)
+        if os.geteuid() == 0:
+            copy_owner(file.parent, file)
     except FileExistsError:
         raise KeyFileError(f"the key {file} already exists: remove it, or pass another --name") from None
     except OSError as error:
@@ -97,10 +102,11 @@ def make_key(folder: Path, role: str, name: str = "") -> Path:
     from ..transport.sockets import new_key
 
     file, pair, listed = file_of(folder, name or role), new_key(), folder / LIST_NAME
-    roles = read_list(listed)
+    read_list(listed)  # create no key that cannot be listed
     write_key(file, role, pair)
     if role != DIRECTORY:
-        write_list(listed, roles | {pair.public: role})
+        with editing(listed) as roles:
+            roles[pair.public] = role
     return file
 
 
@@ -128,17 +134,21 @@ def read_list(file: Path) -> dict[str, str]:
     """The role of each key; none if there is no file. Raises KeyFileError."""
     roles: dict[str, str] = {}
     try:
-        lines = file.read_text(encoding="utf-8").splitlines()
+        lines = read_text(file).splitlines()
     except FileNotFoundError:
         return {}
-    except (OSError, UnicodeDecodeError) as error:
+    except (OSError, ValueError) as error:
         raise KeyFileError(f"cannot read the allowlist {file}: {error}") from None
     for number, line in enumerate(lines, 1):
         words = line.partition("#")[0].split()
         if not words:
             continue
         try:
+            if len(words) != 2:
+                raise ValueError(f"found {len(words)} words")
             key, role = words
+            if roles.get(key, role) != role:
+                raise ValueError(f"the key already has the role {roles[key]}")
             raw_of(key)
             if check_role(role) == DIRECTORY:
                 raise ValueError("a directory's key is part of its endpoint and does not belong on the allowlist")
@@ -150,18 +160,38 @@ def read_list(file: Path) -> dict[str, str]:
     return roles
 
 
+@contextmanager
+def editing(file: Path) -> Iterator[dict[str, str]]:
+    """Yield the roles and write back the changes. Commands take turns, so that none undoes another's revocation."""
+    folder = os.open(file.resolve().parent, os.O_RDONLY)
+    try:
+        fcntl.flock(folder, fcntl.LOCK_EX)
+        roles = read_list(file)
+        yield roles
+        write_list(file, roles)
+    finally:
+        os.close(folder)
+
+
 def write_list(file: Path, roles: Mapping[str, str]) -> None:
-    """Raises KeyFileError."""
-    write_whole(file, "".join(f"{key} {role}\n" for key, role in roles.items()))
+    """Keep comments and line order. A removed key takes the comment on its own line with it. Raises KeyFileError."""
+    if len(roles) > KEYS_MAX:
+        raise KeyFileError(f"{file} would have {len(roles)} keys; the limit is {KEYS_MAX}")
+    before, lines = read_list(file), list[str]()
+    for line in read_text(file).splitlines() if file.exists() else ():
+        entry, sign, comment = line.partition("#")
+        if not (words := entry.split()):
+            lines.append(line)
+        elif words[0] in roles:
+            lines.append(roles[words[0]].join(entry.rsplit(words[1], 1)) + sign + comment)
+    lines += [f"{key} {role}" for key, role in roles.items() if key not in before]
+    write_whole(file, "".join(f"{line}\n" for line in lines))
 
 
 def write_whole(file: Path, text: str) -> None:
     """All of it at once, so that nobody reads a half. Raises KeyFileError."""
-    partial = file.with_name(f".{file.name}.{os.getpid()}")
     try:
-        partial.write_text(text, encoding="utf-8")
-        partial.chmod(0o600)
-        partial.rename(file)
+        replace_text(file, text)
     except OSError as error:
         raise KeyFileError(f"cannot write {file}: {error.strerror}") from None
 
@@ -188,4 +218,4 @@ class ListFile:
             found = self.file.stat()
         except OSError:
             return ()
-        return found.st_ino, found.st_mtime_ns, found.st_size
+        return found.st_ino, found.st_ctime_ns, found.st_size  # ctime: also after chown or chmod

@@ -1,0 +1,51 @@
+"""Files that operators edit: read as editors save them, and replaced without changing who can read them."""
+
+from __future__ import annotations
+
+import codecs
+import os
+import shutil
+from pathlib import Path
+
+
+def read_text(file: Path) -> str:
+    """Decode UTF-8, or UTF-16 with a byte-order mark, with any line ending. Raises OSError or ValueError."""
+    raw = file.read_bytes()
+    try:
+        text = raw.decode("utf-16" if raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig")
+    except UnicodeDecodeError as error:
+        line = raw.count(b"\n", 0, error.start) + 1
+        raise ValueError(f"line {line} has an unknown encoding; save the file as UTF-8") from None
+    return text.replace("\r\n", "\n").replace("\r", "\n")
+
+
+def copy_owner(source: Path, target: Path) -> None:
+    """Give `target` the user and group of `source`. Raises OSError."""
+    wanted, found = source.stat(), target.stat()
+    if (wanted.st_uid, wanted.st_gid) != (found.st_uid, found.st_gid):
+        os.chown(target, wanted.st_uid, wanted.st_gid, follow_symlinks=False)
+
+
+def replace_text(file: Path, text: str) -> None:
+    """Write atomically and durably, through a symlink, keeping owner, mode and ACL. A new file is private; if root creates it,
+    it belongs to the owner of its folder. Raises OSError."""
+    file = Path(os.path.realpath(file))
+    partial = file.with_name(f".{file.name}.{os.urandom(4).hex()}")
+    try:
+        with os.fdopen(os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", encoding="utf-8") as stream:
+            if file.exists():
+                copy_owner(file, partial)
+                shutil.copystat(file, partial)
+            elif os.geteuid() == 0:
+                copy_owner(file.parent, partial)
+            stream.write(text)
+            stream.flush()
+            os.fsync(stream.fileno())
+        partial.replace(file)
+    finally:
+        partial.unlink(missing_ok=True)
+    folder = os.open(file.parent, os.O_RDONLY)
+    try:
+        os.fsync(folder)
+    finally:
+        os.close(folder)

@@ -1,0 +1,157 @@
+"""Operator actions on real processes and files: rollbacks, restores, key changes and a full disk."""
+
+import os
+import resource
+import shutil
+import subprocess
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import pinfold
+from pinfold.backends.base import StoreCopied
+from pinfold.backends.lmdb import LmdbStore
+from pinfold.core.directory import Directory, restoring
+from pinfold.core.directory.state import FORMAT, RECORD_TYPES
+from pinfold.settings.keys import make_key, read_list
+from pinfold.testing import ChaosCluster, ClusterOptions
+from tests.running import FAST, PINFOLD, in_process, small, until
+
+
+def key(name):
+    return pinfold.Key("t", "m", "1", pinfold.Layout(), str(name), 1)
+
+
+def opened(folder):
+    return LmdbStore(folder, RECORD_TYPES, owner="directory/0", versions=FORMAT)
+
+
+@pytest.fixture
+def data(tmp_path):
+    """A metadata folder, with a backup next to it."""
+    with opened(tmp_path / "disk") as store:
+        store.fence(1)
+        store.commit([("meta", "meta", Directory.blank(store.identity.store_id).meta)])
+        store.backup(tmp_path / "backup")
+    return tmp_path / "disk"
+
+
+def test_a_backup_copied_over_the_store_is_refused(data):
+    shutil.copyfile(data.parent / "backup" / "data.mdb", data / "data.mdb")
+    with pytest.raises(StoreCopied):
+        opened(data)
+
+
+def test_restore_keeps_the_symlink_and_the_owner(data, capfd):
+    link, owner, before = data.with_name("link"), os.geteuid() or 65_534, (data / "data.mdb").read_bytes()
+    link.symlink_to(data)
+    os.chown(data / "data.mdb", owner, -1)
+    in_process(capfd)("restore", str(data.parent / "missing"), "--data", str(link), code=6)
+    in_process(capfd)("restore", str(data.parent / "backup"), "--data", str(link))
+    assert link.readlink() == data
+    assert {file.name: file.stat().st_uid for file in data.iterdir()} == {"data.mdb": owner}
+    assert (data.with_name("link.before-1") / "data.mdb").read_bytes() == before
+    with opened(link) as store:
+        assert store.term > restoring.beyond(1)
+
+
+def test_restore_works_on_a_mount_point(data):
+    if subprocess.run("unshare -rm true", shell=True, check=False).returncode:
+        pytest.skip("user namespaces are unavailable")
+    script = 'mount --bind disk disk && "$0" restore backup --data disk'
+    subprocess.run(["unshare", "-rm", "sh", "-c", script, PINFOLD], cwd=data.parent, check=True, timeout=60)
+    assert (data / "before-1" / "data.mdb").exists()
+    with opened(data) as store:
+        assert store.term > restoring.beyond(1)
+
+
+def test_restore_continues_after_a_clock_that_ran_ahead(data, capfd):
+    cli, ahead = in_process(capfd, ("restore", "--data", str(data))), restoring.beyond(int(time.time()) + 10**6)
+    with opened(data) as store:
+        store.fence(ahead)
+    assert f"--after {ahead}" in cli(code=1).err
+    cli("--after", str(ahead))
+    with opened(data) as store:
+        assert store.load()["meta"]["meta"].revision > ahead
+
+
+@pytest.mark.processes
+def test_a_node_that_returns_late_after_a_snapshot_rollback_keeps_its_groups(capfd):
+    with small() as cluster:
+        file = cluster.store_folder / "data.mdb"
+        cluster.pause("directory")
+        snapshot = file.read_bytes()
+        cluster.resume("directory")
+        with pinfold.connect(cluster.endpoint) as cache:
+            newer = cache.put_cache(key("newer"), [b"kv"], node="n2", tier=pinfold.Tier.SSD).copy
+        cluster.kill("n2")
+        cluster.kill("directory")
+        file.write_bytes(snapshot)
+        cluster.restart("directory")
+        cluster.wait_ready(["n1"])
+        with pinfold.connect(cluster.endpoint) as cache:
+            assert cache.put_cache(key("next"), [b"kv"], node="n1").copy > newer
+        cluster.start_again("n2")
+        until(lambda: "StoreRegressed" in cluster.member("directory").log_file.read_text(), "the rollback is detected")
+        assert cluster.member("directory").process.wait(30) == 5
+        in_process(capfd)("--config", str(cluster.config_file), "restore")
+        cluster.restart("directory")
+        cluster.wait_ready()
+        with pinfold.connect(cluster.endpoint) as cache:
+            assert [bytes(cache.get_cache(key(name)).data[0]) for name in ("newer", "next")] == [b"kv", b"kv"]
+
+
+def test_a_copied_local_cache_opens_even_if_its_data_is_newer_than_its_metadata(tmp_path):
+    for name, part in (("first", "directory"), ("second", "ssd")):
+        with pinfold.LocalCache("1MiB", "4MiB", tmp_path / "cache") as cache:
+            cache.put_cache(key(name), [name.encode()])
+        shutil.copytree(tmp_path / "cache" / part, tmp_path / "copy" / part)
+    time.sleep(0.6)  # each opening reserves half a second's worth of revisions
+    with pinfold.LocalCache("1MiB", "4MiB", tmp_path / "copy") as cache:
+        assert [bytes(cache.get_cache(key(name)).data[0]) for name in ("first", "second")] == [b"first", b"second"]
+
+
+@pytest.mark.processes
+def test_a_directory_on_a_full_disk_serves_reads_restarts_and_recovers():
+    def serves_only_reads():
+        with pinfold.connect(cluster.endpoint) as cache:
+            with pytest.raises(pinfold.CallFailed):
+                cache.put_cache(key(1), [b"kv"], timeout_ms=300)
+            assert "cannot write" in until(lambda: cache.status().trouble, "status reports the disk")
+            assert bytes(cache.get_cache(key(0)).data[0]) == b"kv"
+
+    with ChaosCluster(ClusterOptions(nodes=("n1",), values=FAST)) as cluster:
+        with pinfold.connect(cluster.endpoint) as cache:
+            cache.put_cache(key(0), [b"kv"])
+        resource.prlimit(cluster.member("directory").process.pid, resource.RLIMIT_FSIZE, (8_192, resource.RLIM_INFINITY))
+        serves_only_reads()
+        with cluster.fill_disk("directory"):
+            cluster.kill("directory")
+            cluster.restart("directory")
+            serves_only_reads()
+        cluster.wait_ready()
+        with pinfold.connect(cluster.endpoint) as cache:
+            until(lambda: not cache.status().trouble, "it recovers without a put")
+            assert cache.put_cache(key(1), [b"kv"]).created
+
+
+def test_key_commands_keep_the_owner_mode_comments_and_symlink(tmp_path, capfd):
+    cli, link, file, owner = in_process(capfd, ("keys",)), tmp_path / "allowed", tmp_path / "real", os.geteuid() or 65_534
+    first, second = "A" * 43, "B" * 42 + "A"
+    file.write_text(f"\ufeff# engines\r\n{first}  client:a  # was client:a\r\n\r\n{second} admin # laptop\r\n")
+    link.symlink_to(file)
+    os.chown(file, owner, -1)
+    file.chmod(0o640)
+    cli("remove", "admin", "--list", str(link))
+    cli("add", first, "--role", "client:b", "--list", str(link))
+    third = cli("new", str(tmp_path), "--role", "node:n1", "--json").data["key"]
+    assert file.read_text() == f"# engines\n{first}  client:b  # was client:a\n\n{third} node:n1\n"
+    assert (file.stat().st_uid, file.stat().st_mode & 0o777) == (owner, 0o640)
+
+
+def test_concurrent_key_commands_lose_no_change(tmp_path):
+    roles = {f"node:n{number}" for number in range(16)}
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(lambda role: make_key(tmp_path, role), roles))
+    assert set(read_list(tmp_path / "allowed").values()) == roles
