@@ -156,6 +156,7 @@ def tell_supervisor(word: str) -> None:
     where = os.environ.get("NOTIFY_SOCKET", "")
     if where:
         with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as ours:
+            ours.setblocking(word != "WATCHDOG=1")  # a supervisor that is slow to read must not stall the server
             ours.sendto(word.encode(), f"\0{where[1:]}" if where.startswith("@") else where)
 
 
