@@ -43,7 +43,8 @@ class Journal:
     """The writer's view of the journal."""
 
     def __init__(self, database: Database) -> None:
-        self._reset()
+        self._changes: dict[bytes, bytes | None] = {}
+        self._count = self._writes = self._bytes = 0
         while (value := database.get(_key(self._count))) is not None:
             self._add(_read(self._count, value), value)
 
@@ -68,16 +69,12 @@ class Journal:
         if (entry := transaction.get(_key(self._count))) is not None:
             self._add(batch, entry)
         elif self._count:
-            self._reset()
+            self._changes, self._count, self._writes, self._bytes = {}, 0, 0, 0
 
     def _add(self, batch: Batch, entry: bytes) -> None:
         self._changes.update(batch)
         self._changes[_key(self._count)] = None
         self._count, self._writes, self._bytes = self._count + 1, self._writes + len(batch), self._bytes + len(entry)
-
-    def _reset(self) -> None:
-        self._changes: dict[bytes, bytes | None] = {}
-        self._count = self._writes = self._bytes = 0
 
 
 def records(snapshot: Iterable[Row]) -> Iterator[Row]:
