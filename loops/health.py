@@ -102,9 +102,9 @@ class Health:
 
     def _of_storage(self) -> Iterator[Symptom]:
         now = self._now()
-        for medium, since in self._oldest().items():
-            if now - since >= STALL_MS:
-                self._media[medium] = f"is slow or hung: I/O has waited {now - since} ms", now
+        stalled = {medium: now - since for medium, since in self._oldest().items() if now - since >= STALL_MS}
+        for medium in [DISK] if DISK in stalled else stalled:  # a stalled disk also stalls the copies from it to a store
+            self._media[medium] = f"is slow or hung: I/O has waited {stalled[medium]} ms", now
         for medium, (what, seen) in self._media.items():
             if now - seen < HOLD_MS:
                 yield Symptom(Part.STORE, medium, f"store {medium} {what}") if medium else Symptom(Part.DISK, "", f"disk {what}")

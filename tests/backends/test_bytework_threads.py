@@ -12,8 +12,8 @@ from pinfold.backends.bytework import ThreadedByteWork
 from pinfold.backends.memory_tier import MemoryTier
 from pinfold.backends.tier import ByteTier, TierRefused
 from pinfold.core.commands import Spec
-from pinfold.core.effects import Instance, LoadBlocks, ReleaseInstance, StoreBlocks
-from pinfold.core.events import BlocksStored, InstanceReleased, WorkFailed
+from pinfold.core.effects import CloneInstance, Instance, LoadBlocks, ReleaseInstance, StoreBlocks
+from pinfold.core.events import BlocksLoaded, BlocksStored, InstanceReleased, WorkFailed
 from pinfold.core.ids import CopyId, Reason, Tier
 from pinfold.core.requests import Payload
 from pinfold.testing.samples import make_sample
@@ -183,3 +183,14 @@ def test_close_does_not_wait_for_a_stuck_worker_and_drops_what_waits(gate: Gate)
 def test_byte_work_needs_a_worker_and_room() -> None:
     expect(TierRefused, lambda: ThreadedByteWork({}, workers=0))
     expect(TierRefused, lambda: ThreadedByteWork({}, limit=0))
+
+
+def test_hung_store_neither_fills_the_local_queue_nor_blocks_reads_of_its_source(gate, threaded):
+    memory, one = MemoryTier(), make_sample(1, tier=Tier.SSD)
+    put(memory, one)
+    work = threaded({Tier.SSD: memory}, stores={"s": gate}, limit=1)
+    work.submit(CloneInstance(1, one.instance, Instance(CopyId(0, 99, 0), Tier.REMOTE_SSD, place="s"), one.spec, one.manifest))
+    assert gate.reached.wait(20)
+    work.submit(LoadBlocks(2, one.instance, one.spec, one.blocks))
+    assert [type(done) for done in settle(work, 1)] == [BlocksLoaded]
+    gate.open.set()

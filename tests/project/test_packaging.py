@@ -90,6 +90,18 @@ def test_the_wheel_has_each_module_once_and_nothing_else(wheel: Path) -> None:
     assert sorted(names) == sorted(modules() | worlds | {"pinfold/py.typed"})
 
 
+@pytest.mark.processes
+def test_chaos_example_passes_with_the_wheel(wheel: Path, tmp_path: Path) -> None:
+    with zipfile.ZipFile(wheel) as archive:
+        archive.extractall(tmp_path)
+    example = (ROOT / "docs" / "chaos.md").read_text().split("```python\n")[1].split("```")[0]
+    assert len(example.splitlines()) <= 15
+    (tmp_path / "test_partition.py").write_text(example)
+    command = [sys.executable, "-m", "pytest", "test_partition.py"]
+    run = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
+    assert run.returncode == 0, run.stdout
+
+
 def test_the_wheel_checks_its_worlds(wheel: Path, tmp_path: Path) -> None:
     with zipfile.ZipFile(wheel) as archive:
         archive.extractall(tmp_path)

@@ -258,3 +258,12 @@ def test_a_node_that_reaches_no_store_keeps_to_its_marks_though_others_spill() -
         world.put(f"g{number}", N2)
     world.tick()
     assert world.counter("evictions") == 3
+
+
+def test_slow_scan_is_awaited_and_counts(remote: World) -> None:
+    note, term = remote.state.scans[STORE], remote.state.meta.term
+    for _ in range(20):
+        remote.step(reports.Heartbeat(N1, remote.incarnation(N1), term, note.number, listing=(STORE,)))
+        remote.advance(1_000)
+    scan(remote, stored(remote), number=note.number)
+    assert remote.counter("stale_scans") == 0

@@ -314,3 +314,9 @@ def test_a_node_that_fetches_makes_no_use_of_a_group() -> None:
         world.step(requests.Read(READER, str(patient), C1, (0,), patient=patient))
         world.complete_all()
     assert world.node.state.reads == {C1: 1}
+
+
+def test_listings_of_a_store_never_overlap(world: NodeWorld) -> None:
+    for _ in range(3):
+        world.order(orders.Scan(STORE))
+    assert [type(work) for work in world.works.values()] == [ListStore]
