@@ -137,6 +137,8 @@ class ClientConfig:
     """When another client is writing the same group, a put waits until it is readable. If false, it fails with `NotSealed`."""
     host: str = ""
     """A label of this host. New chains prefer nodes with the writer's label. Empty: derived from the kernel's boot ID."""
+    optimistic_reads: bool = True
+    """Deprecated, and without effect: a read takes a pin only if the caller asks for one."""
 
 
 @define

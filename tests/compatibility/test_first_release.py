@@ -34,7 +34,7 @@ def test_migrated_groups_are_readable_and_distinct(data, folders):
     for folder in folders:
         assert main(["migrate", "--data", str(data / folder)]) == 0
     options = ClusterOptions(("n1",), data, {"node.dram": "8MiB"})
-    with LocalCluster(options) as cluster, pinfold.connect(cluster.endpoint) as cache:
+    with LocalCluster(options) as cluster, pinfold.connect(cluster.endpoint, optimistic_reads=True) as cache:
         until(lambda: cache.status().groups == len(GROUPS), "all groups are recovered")
         for key, blocks in GROUPS:
             assert list(map(bytes, cache.get_cache(key, layout=key.layout).data)) == blocks
