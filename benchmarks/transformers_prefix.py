@@ -19,7 +19,7 @@ from tempfile import TemporaryDirectory
 
 import pinfold
 
-MODEL, TOKENS, ROUNDS = "HuggingFaceTB/SmolLM2-135M-Instruct", 900, 5
+MODEL, TOKENS, ROUNDS = "HuggingFaceTB/SmolLM2-135M-Instruct", 900, 3
 DEVICE = os.environ.get("PINFOLD_DEVICE", "cpu")
 UNCACHED = "First token, uncached"
 

@@ -48,7 +48,7 @@ class Block:
             self.size: int = sum([part.nbytes for part in self.parts])
             self.view = None if is_tuple else tensors.in_place(first)
         else:
-            views = list(map(memoryview, self.parts))
+            views = [memoryview(part) for part in self.parts]
             if views[0].format == "O":
                 raise ValueError(f"{self.name} holds Python objects, not numbers")
             self.size = sum([view.nbytes for view in views])

@@ -95,7 +95,6 @@ LARGE: dict[str, str] = {
     "loops/directory.py": "one turn, and the ways in which a term ends",
     "pinfold/processes/cluster.py": "one cluster of processes, from its files to its end",
     "pinfold/client/__init__.py": "all calls of a connection, each of a few lines",
-    "pinfold/client/aio.py": "the same calls for asyncio",
     "pinfold/testing/stores.py": "one kit, one class to subclass",
     "pinfold/testing/tiers.py": "one kit, and its second half for tiers that outlive their process",
     "pinfold/testing/bad_stores.py": "a list of small classes, each with one flaw",
@@ -251,7 +250,7 @@ def test_each_heavy_library_is_in_an_extra() -> None:
         for line in lines
         if (found := re.match(r"[\w-]+", line))
     }
-    assert declared == set(HEAVY) - ENGINES
+    assert declared - {"pinfold"} == set(HEAVY) - ENGINES  # an extra may include other extras
 
 
 def functions(node: ast.AST, prefix: str = "") -> Iterator[tuple[str, int]]:
