@@ -52,6 +52,9 @@ SCAN_BYTES: Final = 1024 * 1024
 ROOM_BYTES: Final = 1024 * 1024
 """A failure to write with less than this free is taken for a full disk: a short write has no error number of its own."""
 
+READERS_BYTES: Final = 8_192
+"""LMDB maps its reader table without allocating it, so creating it on a full disk is a bus error."""
+
 CLEARED_EVERY: Final = 1_024
 """Commits between two looks for readers that have died: the pages that one has seen are never used again, and the file grows."""
 
@@ -144,6 +147,8 @@ class Database:
         self._gate = threading.RLock()
         self._env: Any = None
         try:
+            if not (folder / READERS_NAME).exists() and not readonly and free_bytes(folder) < READERS_BYTES:
+                raise StoreFull(f"the disk is full: cannot create {folder / READERS_NAME}")
             self._env = lmdb.open(
                 str(folder),
                 map_size=map_bytes,
