@@ -43,6 +43,7 @@ nav:
       - docs/operations/monitoring.md
       - docs/operations/troubleshooting.md
       - docs/operations/upgrades.md
+      - docs/operations/high-availability.md
       - docs/operations/recovery.md
   - Reference:
       - docs/reference/python.md

@@ -7,6 +7,7 @@ from attrs import define
 
 from .commands import Spec
 from .ids import CopyId, NodeName, Peer, Tier
+from .plain import added
 from .reports import Lasting
 
 
@@ -78,6 +79,8 @@ class Identify:
     """Send an inventory with the specs of these copies, which the directory has no record of."""
 
     copies: tuple[CopyId, ...]
+    onward: bool = added(False)
+    """Also of all copies with higher IDs."""
 
 
 Instruction = Reserve | Fetch | Spill | Free | FreeObject | Scan | Identify

@@ -23,6 +23,23 @@ groups:
         labels: {severity: page}
         annotations: {summary: "the directory's metadata could not be written"}
 
+      - alert: PinfoldNoLeader
+        expr: max by (job) (pinfold_leader) == 0
+        for: 1m
+        labels: {severity: page}
+        annotations: {summary: "no directory is the leader"}
+
+      - alert: PinfoldNoStandby
+        expr: pinfold_leader == 1 unless on (job, instance) pinfold_standby_lag_seconds < 10
+        for: 5m
+        labels: {severity: warn}
+        annotations: {summary: "the leader {{ $labels.directory }} has no up-to-date standby"}
+
+      - alert: PinfoldEtcdNearQuota
+        expr: max(pinfold_etcd_bytes{kind="used"} / ignoring (kind) pinfold_etcd_bytes{kind="quota"}) > 0.8
+        labels: {severity: page}
+        annotations: {summary: "etcd is at {{ $value | humanizePercentage }} of its quota"}
+
       - alert: PinfoldNodeAway
         expr: pinfold_nodes{standing="away"} > 0
         for: 5m

@@ -109,6 +109,7 @@ class DirectoryLoop:
         self._roles = roles
         self.log = log
         self.figures = DirectoryFigures()
+        self.more_figures: Callable[[], dict[str, int]] = dict
         self._config = config
         self._identity = identity
         self._host = host
@@ -139,8 +140,8 @@ class DirectoryLoop:
         """Start a term from what `store` has. Raises TermEnded or StoreError if that can't be written. With `even_if_full`, a
         full store serves queries until it has space."""
         self.store, self._begun_ms = store, self.now()
-        self._read_store()
         self._floor = self._identity.floor()
+        self._read_store()
         try:
             self._claim_term()
         except (TermEnded, StoreFull) as error:
@@ -152,17 +153,33 @@ class DirectoryLoop:
         """A machine in the state that is durable. Until its term is claimed it answers queries only."""
         self.begun = False
         store, own = self.store, self._identity
+        self._early_claim = None if self._claimed else self._claim_early()
         tables = store.load()
         state = Directory.load(tables) if tables.get(META) else Directory.blank(store.identity.store_id, own.shard, own.shards)
         self.machine = Directory(self._config, state)
         self.figures.begin(state.holds.values(), self._host.clock_us())
         self.driver = self._drive(self.machine, store=store, wire=Speaker(self._wire, self.log))
 
+    def _claim_early(self) -> int | StoreError:
+        """Fence a predecessor before loading, or its last commits would be missed. Returns the term, or why it is not ours."""
+        term = self.store.term + 1
+        try:
+            self.store.fence(term)
+        except StoreError as error:
+            if not error.definite:
+                raise
+            return error
+        self._claimed = term
+        return term
+
     def _claim_term(self) -> None:
         """Begin the machine's term. Its first words leave after they are durable (DUR-1)."""
-        self._ask_store()
+        if isinstance(self._early_claim, StoreError):
+            raise self._early_claim
+        claimed = self._ask_store()
+        previous = claimed - 1 if self._early_claim else claimed
         now, state = self.now(), self.machine.state
-        started = self.machine.start(now, self.store.term, self._identity.cluster, self._floor)
+        started = self.machine.start(now, previous, self._identity.cluster, self._floor)
         self.store.fence(state.meta.term)
         self._claimed = state.meta.term
         self.driver.hold(started)
@@ -172,12 +189,13 @@ class DirectoryLoop:
         self.log = self.log.bind(term=state.meta.term)
         self.log.info("term started", revision=state.meta.revision, groups=len(state.groups), sessions=len(state.sessions))
 
-    def _ask_store(self) -> None:
+    def _ask_store(self) -> int:
         """Raises StoreFenced if another directory has begun a later term: it leads, and what we know may be old. A commit would
         tell, but not every answer needs one; and a new term of ours would take the store back."""
         claimed = self.store.term
         if claimed > self._claimed > 0:
             raise StoreFenced(f"term {claimed} has claimed this store, superseding this directory's term {self._claimed}")
+        return claimed
 
     def turn(self) -> int | None:
         """One turn. Returns the exit code if the process is to end: 0 asked to, 3 commits keep failing, 5 the store has gone back
@@ -414,7 +432,7 @@ class DirectoryLoop:
         """All that machine, loop and wire count, and how much there is of what."""
         own = self.figures.all(self.machine.state, self._config, self._host.clock_us())
         own |= {"waiting": len(self._inbox), "ready": int(not self.why_not_ready())}
-        return self.machine.state.counters | named(own, self._wire.counters)
+        return self.machine.state.counters | named(own, self._wire.counters) | self.more_figures()
 
     def _note(self, event: Any, ready: Ready) -> None:
         self.figures.hear(event, ready, self._host.clock_us())

@@ -267,7 +267,7 @@ class NodeLoop:
             if now - heard_ms >= SILENCE_MS:
                 why = (
                     "the directory is not responding: check node.directories and its #KEY, and that the directory can reach "
-                    "node.advertise"
+                    "node.advertise. Addresses of standbys belong in node.standbys"
                 )
                 self.log.warning(why, peer=peer, advertise=self.machine.config.address)
                 self._heard_ms[peer] = now

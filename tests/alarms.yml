@@ -22,6 +22,11 @@ tests:
       - {series: 'pinfold_shed_messages_total{process="directory"}', values: "0+5x30"}
       - {series: 'pinfold_oldest_hold_seconds{kind="pin"}', values: "30000+60x30"}
       - {series: 'pinfold_dropped_messages_total{process="node/n1"}', values: "0+60x30"}
+      - {series: 'pinfold_leader{job="a", directory="d1"}', values: "0x30"}
+      - {series: 'pinfold_leader{job="b", directory="d1"}', values: "1x30"}
+      - {series: 'pinfold_standby_lag_seconds{job="b", directory="d2"}', values: "60x30"}
+      - {series: 'pinfold_etcd_bytes{kind="used"}', values: "90x30"}
+      - {series: 'pinfold_etcd_bytes{kind="quota"}', values: "100x30"}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 25m
@@ -30,6 +35,9 @@ tests:
           - {labels: '{alertname="PinfoldDiskFails"}', value: 1}
           - {labels: '{alertname="PinfoldDiskShort"}', value: 1}
           - {labels: '{alertname="PinfoldDown"}', value: 1}
+          - {labels: '{alertname="PinfoldEtcdNearQuota"}', value: 1}
+          - {labels: '{alertname="PinfoldNoLeader"}', value: 1}
+          - {labels: '{alertname="PinfoldNoStandby"}', value: 1}
           - {labels: '{alertname="PinfoldNoSpace"}', value: 1}
           - {labels: '{alertname="PinfoldNodeAway"}', value: 1}
           - {labels: '{alertname="PinfoldNotReady"}', value: 1}

@@ -5,8 +5,9 @@ Each part counts into a `Counts` when a fault has had its effect, not when it wa
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
+from contextlib import suppress
 from typing import Any, Self
 
 from attrs import define, field
@@ -19,6 +20,7 @@ from ...backends.tier import Found, ScanReport, TierCorrupt, TierFull, TierIo, T
 from ...core.commands import Spec
 from ...core.driver import Outcome
 from ...core.effects import Instance, Write
+from ...core.errors import InvariantViolation
 from ...core.ids import CopyId
 from ...core.requests import Payload
 
@@ -72,6 +74,7 @@ class SimStore(MemoryStore):
     counts: Counts
     commits: Callable[[], int]
     waits: Callable[[int], None]
+    predecessor: MemoryStore | None = None
 
     def commit(self, writes: Sequence[Write]) -> Outcome:
         fault = self._faults[0] if self._faults and writes and not self.full else None
@@ -86,6 +89,19 @@ class SimStore(MemoryStore):
             if took_ms >= SLOW_MS:
                 self.counts.note("commits slow")
         return outcome
+
+    def successor(self) -> Self:
+        """A rival handle, during whose first load this one tries to commit."""
+        rival = self.rival()
+        rival.predecessor = self
+        return rival
+
+    def scan(self) -> Iterator[tuple[str, Any, Any]]:
+        records, old, self.predecessor = super().scan(), self.predecessor, None
+        with suppress(StoreError):
+            if old is not None and old.commit(()) is Outcome.DONE:
+                raise InvariantViolation("DUR-1", "a directory committed after its successor had read the store")
+        return records
 
     def _handle(self, medium: MemoryMedium) -> Self:
         twin = super()._handle(medium)

@@ -197,7 +197,7 @@ class World(VirtualTime):
         old.fuse = None
         self.deposed = old
         self.store.sync()
-        self.store = self.store.rival()
+        self.store = self.store.successor()
         self.start_directory()
 
     # ---- nodes ---------------------------------------------------------------------------------------------------

@@ -22,7 +22,7 @@ from .table import READABLE, On
 from .turn import Turn
 
 ASKED_MAX: Final = 16_384
-"""Copies that a node is asked about at once. Each answer is a whole inventory, so that fewer questions cost less."""
+"""Copies that one question lists. Each answer is a whole inventory, so the others are requested as a range."""
 
 NEVER: Final = Link()
 
@@ -38,7 +38,7 @@ def ask(turn: Turn, node: NodeName, copies: list[CopyId]) -> None:
     """Ask a node what these copies are. Its answer is an inventory from after this order, so it has taken or lost all before."""
     state = turn.state
     before = last_change(state, node)
-    number = turn.order(node, orders.Identify(tuple(copies[:ASKED_MAX])), NO_COPY)
+    number = turn.order(node, orders.Identify(tuple(copies[:ASKED_MAX]), len(copies) > ASKED_MAX), NO_COPY)
     state.links[node] = evolve(state.links.get(node, NEVER), asked=(before, number))
 
 

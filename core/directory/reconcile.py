@@ -221,7 +221,7 @@ def _compare_next(turn: Turn, node: Node, work: Comparison, most: int) -> None:
     here = state.copies_at.get(node.name, {})
     unknown = [entry for entry in part if entry.copy not in here]
     if adopting.is_awaited(state, node.name):
-        work = evolve(work, unknown=(*work.unknown, *unknown))
+        work = evolve(work, unknown=(*work.unknown, tuple(unknown)) if unknown else work.unknown)
     else:
         for entry in unknown:
             _unknown(turn, node, entry.copy, entry)
@@ -237,8 +237,8 @@ def _compared(turn: Turn, node: Node, work: Comparison) -> None:
     state = turn.state
     ask: list[CopyId] = []
     if adopting.is_awaited(state, node.name):
-        free, ask = adopting.take(turn, node.name, work.unknown, current=work.current)
-        told = {entry.copy: entry for entry in work.unknown}
+        free, ask = adopting.take(turn, node.name, chain(*work.unknown), current=work.current)
+        told = {entry.copy: entry for entry in chain(*work.unknown)}
         for copy_id in free:
             _unknown(turn, node, copy_id, told[copy_id])
     if work.term == state.meta.term:

@@ -308,7 +308,7 @@ class Comparison:
     current: bool
     parts: tuple[tuple[InventoryEntry, ...], ...]
     after: CopyId = NO_COPY
-    unknown: tuple[InventoryEntry, ...] = ()
+    unknown: tuple[tuple[InventoryEntry, ...], ...] = ()
 
 
 @define

@@ -18,6 +18,9 @@ from .state import SPEC_CHARS_MAX, Copy, Link, NodeConfig, NodeState, readable_p
 from .tiers import hope_for_room
 from .turn import Turn
 
+INVENTORY_PAUSE_MS = 200
+"""Per 1,000 copies: how long an inventory counts as in flight. Until it has been read, each heartbeat asks for another."""
+
 
 def registered(turn: Turn, event: Registered) -> None:
     """Our registration counts. An answer to another boot or to an older registration is not for us."""
@@ -84,7 +87,9 @@ def heartbeat_seen(turn: Turn, event: HeartbeatSeen) -> None:
     for fact in event.heard:
         if turn.state.unheard.get(fact.copy) == fact:
             del turn.state.unheard[fact.copy]
-    if event.term > link.term or event.inventory:
+    pause_ms = len(turn.state.copies) // 1_000 * INVENTORY_PAUSE_MS
+    is_in_flight = pause_ms > 0 and turn.now < link.inventory_at - turn.config.inventory_ms + pause_ms
+    if event.term > link.term or (event.inventory and not is_in_flight):
         adopt(turn, link, event.term, event.incarnation)
         turn.inventories[event.shard] = None
     elif not event.heard:
@@ -217,6 +222,9 @@ def take_identify(turn: Turn, order: Order, body: Identify) -> None:
     """Say it with an inventory that was made after this order."""
     turn.inventories[order.shard] = None
     turn.unknown = frozenset(body.copies)
+    if body.onward:
+        last = max(body.copies, default=NO_COPY)
+        turn.unknown |= {copy for copy in turn.state.copies if copy > last}
 
 
 def _described(turn: Turn, entries: list[InventoryEntry]) -> tuple[InventoryEntry, ...]:

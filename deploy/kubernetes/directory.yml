@@ -1,4 +1,4 @@
-# The directory and its volume. A cluster has one directory: keep `replicas` at 1.
+# The directory and its volume. Keep `replicas` at 1; ../ha/directories.yml is the variant with a standby.
 apiVersion: v1
 kind: Service
 metadata: {name: pinfold-directory}

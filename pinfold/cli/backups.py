@@ -4,22 +4,24 @@ from __future__ import annotations
 
 import os
 import shutil
+import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from itertools import count
+from itertools import count, islice
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
-from ..settings import Settings
+from ..settings import Settings, etcd
 from ..settings.files import copy_owner
 from ..settings.sources import ConfigError
-from .shared import Given, pass_given, sets, shared
+from .shared import ETCD, Given, pass_given, sets, shared
 
 if TYPE_CHECKING:
     from ..backends.lmdb import LmdbStore
+    from ..backends.metadata.etcd_client import Etcd
 
 MARGIN_S = 86_400
 """`--after` skips as many revisions as a directory can issue in this time."""
@@ -40,6 +42,7 @@ def open_store(settings: Settings, folder: Path, *, copied: bool = False, cluste
 @click.command()
 @click.argument("target", type=click.Path(path_type=Path))
 @sets("directory.data", "--data", metavar="FOLDER")
+@ETCD
 @shared
 @pass_given
 def backup(given: Given, target: Path) -> None:
@@ -49,8 +52,11 @@ def backup(given: Given, target: Path) -> None:
     """
     settings = given.config.settings
     _keeps_records(settings, "there is nothing to back up")
-    with open_store(settings, settings.directory.data) as store:
-        store.backup(target)
+    if settings.etcd.endpoints:
+        _download(settings, etcd.connect(settings), target)
+    else:
+        with open_store(settings, settings.directory.data) as store:
+            store.backup(target)
     with open_store(settings, target) as copy:
         groups = len(copy.load()["groups"])
     given.data({"backup": str(target), "groups": groups}, lambda: [f"backed up the records of {groups} groups to {target}"])
@@ -71,6 +77,7 @@ def backup(given: Given, target: Path) -> None:
     help="With --from-nodes: the cluster ID, from the `mark` file on a node's disk.",
 )
 @sets("directory.data", "--data", metavar="FOLDER")
+@ETCD
 @shared
 @pass_given
 def restore(given: Given, source: Path | None, from_nodes: bool, free_newer: bool, after: int) -> None:
@@ -78,7 +85,8 @@ def restore(given: Given, source: Path | None, from_nodes: bool, free_newer: boo
 
     Restores from BACKUP, from a copy that is already in the metadata folder, or with --from-nodes from no metadata at all. Stop
     the directory first. The previous metadata is kept, and its path printed. All sessions end and nodes register again. Groups
-    that nodes and shared stores report are recovered, including those written after the backup.
+    that nodes and shared stores report are recovered, including those written after the backup. With --etcd, the store in
+    etcd is restored, and every directory must be stopped.
     """
     from ..backends.base import StoreBusy, StoreError
     from ..backends.lmdb_place import is_locked
@@ -94,7 +102,9 @@ def restore(given: Given, source: Path | None, from_nodes: bool, free_newer: boo
     if data.is_dir() and is_locked(data):
         raise StoreBusy(f"a directory has the store in {data} open; stop it first")
     cluster = (settings.directory.cluster or _marked(settings)) if from_nodes else ""
-    backed_up = None if from_nodes else source or data
+    remote = _idle_etcd(settings) if settings.etcd.endpoints else None
+    kept = remote and _keep_etcd(settings, remote, required=not (source or from_nodes))
+    backed_up = None if from_nodes else source or kept or data
     with _staging(settings, backed_up) as fresh, open_store(settings, fresh, copied=True, cluster=cluster) as store:
         own = settings.directory
         state = Directory.blank(cluster, own.shard, own.shards) if from_nodes else Directory.load(store.load())
@@ -107,17 +117,110 @@ def restore(given: Given, source: Path | None, from_nodes: bool, free_newer: boo
         store.fence(state.meta.term)
         if store.commit(writes) is not Outcome.DONE:
             raise store.failure or StoreError(f"cannot write to {fresh}")
-        store.close()
-        kept = _install(fresh, data)
+        if remote:
+            _upload(remote, store)
+        else:
+            store.close()
+            kept = _install(fresh, data)
+    where = remote.name if remote else str(data)
     groups = len(machine.state.groups)
-    document = {"data": str(data), "groups": groups, "sessions_ended": sessions, "kept": str(kept) if kept else ""}
-    lines = [f"{data} is restored; {sessions} sessions have ended"]
+    document = {"data": where, "groups": groups, "sessions_ended": sessions, "kept": str(kept) if kept else ""}
+    lines = [f"{where} is restored; {sessions} sessions have ended"]
     if free_newer:
         lines += [f"{groups} groups restored; all other data on nodes and shared stores will be deleted"]
     else:
         lines += [f"{groups} groups restored in shared stores; others will be recovered as nodes and stores report them"]
     lines += [f"the previous metadata is in {kept}"] if kept else []
     given.data(document, lambda: lines)
+
+
+@click.command("move-metadata")
+@click.option("--to", required=True, type=click.Choice(["etcd", "lmdb"], case_sensitive=False), help="The destination.")
+@sets("directory.data", "--data", metavar="FOLDER")
+@ETCD
+@shared
+@pass_given
+def move_metadata(given: Given, to: str) -> None:
+    """Move the metadata between LMDB and etcd.
+
+    Stop all directories first. Nodes and clients can keep running, and sessions and pins are kept. The source remains as a backup
+    on which no directory starts. A destination that holds a usable store is refused.
+    """
+    from ..backends.base import StoreCopied, StoreDamaged, StoreForeign, StoreMissing
+
+    settings = given.config.settings
+    data, remote = settings.directory.data, _idle_etcd(settings)
+    occupied = f"the destination already holds a metadata store; use another {'etcd.prefix' if to == 'etcd' else 'folder'}"
+    if to == "etcd":
+        with suppress(StoreMissing, StoreCopied, StoreDamaged), etcd.open_store(settings, remote, create=False):
+            raise StoreForeign(occupied)
+        with open_store(settings, data) as source:
+            if source.is_copy:
+                raise StoreCopied(f"the store in {data} is a copy and may be out of date; run `pinfold restore {data}` instead")
+        with _staging(settings, data) as fresh:
+            _keep_etcd(settings, remote)
+            with open_store(settings, fresh) as copy:
+                _upload(remote, copy)
+            _install(fresh, data)  # marked as a backup
+    else:
+        with suppress(StoreMissing), open_store(settings, data) as found:
+            if not found.is_copy:
+                raise StoreForeign(occupied)
+        with etcd.open_store(settings, remote, create=False) as store, _staging(settings, None) as fresh:
+            store.fence(store.term + 1)  # a stalled leader may wake up
+            _download(settings, remote, fresh)
+            open_store(settings, fresh, copied=True).close()
+            _install(fresh, data)
+            store.retire()
+    where = remote.name if to == "etcd" else str(data)
+    given.data({"data": where}, lambda: [f"moved the metadata to {where}"])
+
+
+def _idle_etcd(settings: Settings) -> Etcd:
+    from ..backends.base import StoreBusy
+    from ..backends.metadata.election import is_in_use
+
+    remote = etcd.connect(settings)
+    if is_in_use(remote, settings.etcd.lease_ms / 1_000):
+        raise StoreBusy(f"a directory is using the store {remote.name}; stop the leader and all standbys first")
+    return remote
+
+
+def _download(settings: Settings, remote: Etcd, target: Path) -> None:
+    """Save a snapshot of the store in etcd as an LMDB backup."""
+    from ..backends.base import StoreError
+    from ..core.driver import Outcome
+
+    with (
+        etcd.open_store(settings, remote, create=False, copied=True) as source,
+        tempfile.TemporaryDirectory() as folder,
+        open_store(settings, Path(folder), copied=True, cluster=source.identity.store_id) as copy,
+    ):
+        records = source.scan()
+        while batch := list(islice(records, 10_000)):
+            if copy.commit(batch) is not Outcome.DONE:
+                raise copy.failure or StoreError(f"cannot write to {folder}")
+        copy.fence(max(1, source.term))
+        copy.backup(target)
+
+
+def _upload(remote: Etcd, source: LmdbStore) -> None:
+    from ..backends.metadata.etcd import replace
+    from ..backends.records import RecordCodec
+    from ..core.directory.state import FORMAT, RECORD_TYPES
+
+    replace(remote, source, RecordCodec(RECORD_TYPES, versions=FORMAT))
+
+
+def _keep_etcd(settings: Settings, remote: Etcd, *, required: bool = False) -> Path | None:
+    """Back up the store in etcd before it is replaced. Returns None if there is no readable one."""
+    from ..backends.base import StoreDamaged, StoreMissing, StoreVersion
+
+    kept = next(path for number in count(1) if not (path := settings.directory.data / f"before-etcd-{number}").exists())
+    with suppress(*() if required else (StoreMissing, StoreDamaged, StoreVersion)):
+        _download(settings, remote, kept)
+        return kept
+    return None
 
 
 def _keeps_records(settings: Settings, else_what: str) -> None:
@@ -207,4 +310,4 @@ def _install(fresh: Path, data: Path) -> Path | None:
     return kept
 
 
-COMMANDS = (backup, restore)
+COMMANDS = (backup, restore, move_metadata)

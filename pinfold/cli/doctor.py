@@ -219,7 +219,7 @@ def _cluster(settings: Settings, origins: Mapping[str, str], timeout_ms: int) ->
 
     endpoint = settings.client.endpoints[0]
     try:
-        report = probe.status(endpoint, timeout_ms, client_key(settings.keys.file))
+        report = probe.status(",".join(settings.client.endpoints), timeout_ms, client_key(settings.keys.file))
     except WorldError as error:
         verdict = FAIL if origins["client.endpoints"] != "default" else WARN
         why = probe.why_unreached(endpoint) or "the port is open: check that it is a directory and that #KEY is correct"

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -9,6 +11,7 @@ import click
 
 from ..core.errors import Refusal, RefusalError
 from ..loops.roles import check_role
+from ..settings import etcd
 from ..settings.keys import (
     KeyFileError,
     editing,
@@ -22,7 +25,7 @@ from ..settings.keys import (
 )
 from ..settings.sources import CONFIG_NAME, dump
 from ..transport.keys import DIRECTORY, raw_of
-from .shared import NODES, Given, pass_given, sets, shared
+from .shared import ETCD, NODES, Given, pass_given, sets, shared
 
 LIST = sets("keys.list", "--list", metavar="FILE")
 
@@ -68,6 +71,7 @@ def new(given: Given, folder: Path, role: str, name: str) -> None:
 @keys.command()
 @click.argument("folder", type=click.Path(path_type=Path))
 @NODES
+@ETCD
 @shared
 @pass_given
 def cluster(given: Given, folder: Path, nodes: tuple[str, ...]) -> None:
@@ -80,6 +84,9 @@ def cluster(given: Given, folder: Path, nodes: tuple[str, ...]) -> None:
     file, public, values = folder / CONFIG_NAME, read_key(file_of(folder, DIRECTORY)).pair.public, given.config.values
     if not file.exists():
         addresses = {path: [f"{each}#{public}" for each in values[path]] for path in ("client.endpoints", "node.directories")}
+        if values["etcd.endpoints"]:  # the addresses are those of one directory
+            first, *others = addresses["client.endpoints"]
+            addresses |= {"node.directories": [first], "node.standbys": others}
         write_whole(file, dump(given.config.given | addresses))
     given.data({"config": str(file), "key": public}, lambda: [str(file), f"the directory's key is {public}"])
 
@@ -88,25 +95,25 @@ def cluster(given: Given, folder: Path, nodes: tuple[str, ...]) -> None:
 @click.argument("public", metavar="KEY")
 @ROLE
 @LIST
+@ETCD
 @shared
 @pass_given
 def add(given: Given, public: str, role: str) -> None:
     """Add a public key to the allowlist."""
-    file = list_of(given.config.settings.keys)
     try:
         raw_of(public)
         if role == DIRECTORY:
             raise ValueError("a directory's key is part of its endpoint and does not belong on the allowlist")
     except ValueError as error:
         raise KeyFileError(str(error)) from None
-    with editing(file) as roles:
-        roles[public] = role
+    _change(given, lambda roles: roles | {public: role})
     _tell(given, {public: role})
 
 
 @keys.command()
 @click.argument("who", metavar="KEY|ROLE")
 @LIST
+@ETCD
 @shared
 @pass_given
 def remove(given: Given, who: str) -> None:
@@ -114,21 +121,42 @@ def remove(given: Given, who: str) -> None:
 
     Their connections are closed within a second.
     """
-    file = list_of(given.config.settings.keys)
-    with editing(file) as roles:
-        gone = {key: roles.pop(key) for key, role in tuple(roles.items()) if who.strip() in (key, role)}
-        if not gone:
-            raise RefusalError(Refusal("UnknownKey", f"{who} is not on the allowlist {file}"))
+    gone: dict[str, str] = {}
+
+    def revoke(roles: dict[str, str]) -> dict[str, str]:
+        gone.update({key: role for key, role in roles.items() if who.strip() in (key, role)})
+        return {key: role for key, role in roles.items() if key not in gone}
+
+    where = _change(given, revoke)
+    if not gone:
+        raise RefusalError(Refusal("UnknownKey", f"{who} is not on the allowlist {where}"))
     _tell(given, gone)
 
 
 @keys.command("list")
 @LIST
+@ETCD
 @shared
 @pass_given
 def list_(given: Given) -> None:
     """Print the allowlist."""
-    _tell(given, read_list(list_of(given.config.settings.keys)))
+    in_etcd = etcd.allowlist(given.config.settings)
+    _tell(given, in_etcd.roles if in_etcd else read_list(list_of(given.config.settings.keys)))
+
+
+def _change(given: Given, change: Callable[[dict[str, str]], dict[str, str]]) -> str:
+    """Edit the allowlist file, and the allowlist in etcd if there is one. Returns where the list is."""
+    own, in_etcd = given.config.settings.keys, etcd.allowlist(given.config.settings)
+    if in_etcd:
+        in_etcd.update(change)
+    if not in_etcd or ((own.list or own.file) and os.access(list_of(own), os.W_OK)):
+        file = list_of(own)
+        if change(before := read_list(file)) != before:
+            with editing(file) as roles:
+                changed = change(roles)
+                roles.clear()
+                roles.update(changed)
+    return "in etcd" if in_etcd else str(list_of(own))
 
 
 def _tell(given: Given, roles: dict[str, str]) -> None:

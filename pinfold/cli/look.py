@@ -112,6 +112,7 @@ def _status_lines(report: answers.StatusReport, speed: list[str]) -> list[str]:
     lines += ["in-memory metadata: a restart rebuilds it and ends all sessions"] if report.medium == "memory" else []
     lines += [f"no new groups: {report.trouble}"] if report.trouble else []
     counters = dict(report.counters)
+    lines += _failover_lines(counters)
     lines += [OPEN] if counters.get("process.without_keys") else []
     for line in report.nodes:
         standing = "store" if line.store else standing_of(line.alive, line.ready, line.draining, bool(line.symptoms))
@@ -128,6 +129,19 @@ def _status_lines(report: answers.StatusReport, speed: list[str]) -> list[str]:
         used, quota = (about_size(counters[f"{TENANT}{what}.{tenant}"]) for what in ("used", "room"))
         lines.append(f"{tenant:12} tenant    {used}/{quota}")
     return lines + speed + [f"{name} {value}" for name, value in report.counters if "/" not in name]
+
+
+def _failover_lines(counters: Flat) -> list[str]:
+    leaders, lags, size = (
+        {name.removeprefix(prefix): value for name, value in counters.items() if name.startswith(prefix)}
+        for prefix in ("etcd.leader.", "etcd.lag_ms.", "etcd.bytes.")
+    )
+    lines = [f"leader       {name}{'' if lags else ', no standby'}" for name in leaders]
+    lines += [f"standby      {name}, lag {about_time(1_000 * ms)}" for name, ms in lags.items()]
+    if size:
+        warning = ": near its quota, where writes stop" if size["used"] > 0.8 * size["quota"] else ""
+        lines.append(f"etcd         {about_size(size['used'])}/{about_size(size['quota'])}{warning}")
+    return lines
 
 
 def _reserve(line: answers.NodeLine) -> int:

@@ -23,7 +23,7 @@ MODULES: Final = {
     "moves": ("move", "evict", "replicate", "drain"),
     "look": ("status", "top", "watch", "explain"),
     "doctor": ("doctor", "config"),
-    "backups": ("backup", "restore"),
+    "backups": ("backup", "restore", "move-metadata"),
     "migrate": ("migrate",),
     "keys": ("keys",),
     "job": ("demo", "replay", "soak"),

@@ -10,12 +10,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import click
-from attrs import define, field
+from attrs import define, evolve, field
 
 from ..processes.serving import ProcessHost, guarded
 from ..settings.memory import why_too_large
 from ..settings.sources import ConfigError
-from .shared import NODES, F, Given, pass_given, sets, shared
+from .shared import ETCD, NODES, F, Given, pass_given, sets, shared
 
 if TYPE_CHECKING:
     from ..processes.cluster import LocalCluster
@@ -45,6 +45,7 @@ def _process_options(command: F) -> F:
 @sets("directory.metrics", "--metrics", metavar="HOST:PORT")
 @sets("directory.data", "--data", metavar="FOLDER")
 @METADATA
+@ETCD
 @sets("directory.shard", "--shard", metavar="N")
 @sets("directory.shards", "--shards", metavar="N")
 @_process_options
@@ -53,7 +54,7 @@ def _process_options(command: F) -> F:
 def directory(given: Given, ready_file: str, parent_fd: int) -> int:
     """Run a directory (metadata server).
 
-    Serves one shard until SIGTERM or Ctrl-C. Prints one JSON line when it is ready.
+    Serves one shard until SIGTERM or Ctrl-C. Prints one JSON line when it is ready. With --etcd it is a standby until elected.
     """
     from ..processes.directory import main
 
@@ -66,6 +67,7 @@ def directory(given: Given, ready_file: str, parent_fd: int) -> int:
 @sets("node.bind", "--bind")
 @sets("node.advertise", "--advertise")
 @sets("node.metrics", "--metrics", metavar="HOST:PORT")
+@sets("node.standbys", "--standbys", metavar="ADDRESS,...")
 @sets("node.data", "--data", metavar="FOLDER")
 @sets("node.dram", "--dram", metavar="SIZE")
 @sets("node.ssd", "--ssd", metavar="SIZE")
@@ -94,11 +96,13 @@ def node(given: Given, ready_file: str, parent_fd: int) -> int:
 @sets("node.dram", "--dram", metavar="SIZE")
 @sets("node.ssd", "--ssd", metavar="SIZE")
 @STORE
+@click.option("--directories", type=click.IntRange(1, 9), default=1, help="Directories to run: a leader and its standbys.")
+@sets("etcd.endpoints", "--etcd", metavar="local|URL,...", help="Keep the metadata in etcd. `local` starts the etcd on PATH.")
 @click.option("--keys", is_flag=True, help="Enable authentication and create an access key for each process.")
 @click.option("--parent-fd", default=-1, hidden=True)
 @shared
 @pass_given
-def up(given: Given, nodes: tuple[str, ...], data: Path | None, keys: bool, parent_fd: int) -> int:
+def up(given: Given, nodes: tuple[str, ...], data: Path | None, keys: bool, parent_fd: int, directories: int) -> int:
     """Run a local cluster.
 
     Starts a directory, nodes and a shared store, and runs until Ctrl-C. Processes that exit are restarted.
@@ -111,6 +115,7 @@ def up(given: Given, nodes: tuple[str, ...], data: Path | None, keys: bool, pare
     log = given.log("up")
     chosen = config.origins["directory.bind"] != "default"
     options = ClusterOptions(nodes=nodes, data=data, endpoint=config.settings.directory.bind if chosen else "", keys=keys)
+    options = evolve(options, directories=directories, etcd_members=int(config.settings.etcd.endpoints == ("local",)))
     with ProcessHost(parent_fd) as ending:
         cluster = LocalCluster(options, config)
         with ExitStack() as stack:
@@ -136,7 +141,8 @@ def _document(cluster: LocalCluster) -> dict[str, Any]:
         "config": str(cluster.config_file),
         "data": str(cluster.data),
         "keys": str(cluster.keys_folder) if cluster.options.keys else "",
-        "directory": {"pid": cluster.directory.pid, "endpoint": cluster.endpoint},
+        "directory": {"pid": cluster.directory.pid, "endpoint": cluster.directory.endpoint},
+        "directories": {name: {"pid": member.pid, "endpoint": member.endpoint} for name, member in cluster.directories.items()},
         "nodes": {name: {"pid": member.pid, "endpoint": member.endpoint} for name, member in cluster.nodes.items()},
     }
 

@@ -114,6 +114,9 @@ def sets(path: str, flag: str, **more: Any) -> Callable[[F], F]:
     return click.option(flag, expose_value=False, callback=note, metavar=more.pop("metavar", "VALUE"), **more)
 
 
+ETCD = sets("etcd.endpoints", "--etcd", metavar="URL,...")
+
+
 def _note_endpoints(context: click.Context, _parameter: click.Parameter, value: str | None) -> None:
     for path in ("client.endpoints", "node.directories"):
         given_of(context).say(path, value, "--endpoints")

@@ -58,7 +58,7 @@ def connect(
 ) -> Connection:
     """Create a connection to a cluster. The directory is not contacted until the first call.
 
-    - `endpoints`: the directory's address, or several addresses of the same directory.
+    - `endpoints`: the directory's address, or those of a leader and its standbys, as a list or separated by commas.
     - `key`: path of the access key file. For a `tcp://HOST:PORT#KEY` endpoint, the default is `$PINFOLD_KEYS_FILE`.
     - `make_wire`: builds the transport for a client identity, in the connection's thread. The default is ZeroMQ.
     - `config`: any `ClientConfig` field except `client`, `directories` and `boot`. `degradation` may be given by name.
@@ -74,14 +74,14 @@ def start(
 ) -> Loop:
     """Start the I/O thread of a new connection."""
     token = os.urandom(8).hex()
-    addresses = (endpoints,) if isinstance(endpoints, str) else endpoints
+    addresses = [each.strip() for each in endpoints.split(",")] if isinstance(endpoints, str) else endpoints
     if make_wire is None:
         for address in addresses:
             if not is_endpoint(address):
                 raise ValueError(f"invalid endpoint {address!r}: expected tcp://HOST:PORT, as printed by `pinfold up`")
     pair = client_key(key) if key or any(map(key_of, addresses)) else None
     identity = identity_of(token, pair)
-    settings = config_of(endpoints, identity, token, config)
+    settings = config_of(addresses, identity, token, config)
     return Loop(settings, lambda: make_wire(identity) if make_wire is not None else zmq_wire(identity, pair))
 
 

@@ -18,6 +18,7 @@ from ..core.errors import WorldError
 from ..loops.client import Answer, ClientLoop, LoopWire
 from ..loops.client import CallFailed as CallFailed
 from ..loops.client import ConnectionEnded as ConnectionEnded
+from ..loops.leader import LeaderWire
 from ..metrics.traces import tracer
 from ..transport.base import MisuseError, Shared, WireClosed
 from .device import LocalDevice
@@ -129,7 +130,9 @@ class Loop(ClientLoop):
         make_wire, self._make_wire = self._make_wire, None
         assert make_wire is not None
         try:
-            self.begin(make_wire())
+            wire: Any = make_wire()
+            addresses = self.config.directories
+            self.begin(LeaderWire(wire, addresses, clock_ms) if len(addresses) > 1 else wire)
         except BaseException as error:  # noqa: BLE001 - it is raised where the connection is being made
             self._cause = error
             started.set()

@@ -69,6 +69,12 @@ SUBJECTS: Final[dict[str, tuple[Metric, ...]]] = {
         _counter("failed_commits", _D, {"process.commits_not_done": "refused", "process.terms_ended": "unknown"},
                  "Metadata commits that failed or had an unknown outcome.", "outcome"),
     ),
+    "High availability": (
+        _gauge("leader", _D, "etcd.leader.", "With etcd: 1 on the leader, 0 on a standby.", "directory"),
+        _gauge("standby_lag_seconds", _D, "etcd.lag_ms.", "Age of each standby's replica, as the leader last heard.",
+               "directory", per=1_000),
+        _gauge("etcd_bytes", _D, "etcd.bytes.", "Database size of an etcd member (`used`), and its `quota`.", "kind"),
+    ),
     "Reads": (
         _counter("hits", _N, "process.hits.", "Cache hits: groups read, by source tier.", "tier"),
         _counter("misses", _D, "process.misses", "Cache misses: groups requested but not available."),

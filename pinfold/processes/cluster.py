@@ -36,9 +36,10 @@ from ..settings.keys import file_of, make_keys
 from ..settings.sources import CONFIG_NAME, Config, ConfigError, dump, load
 from ..settings.units import parse_size_bytes
 from ..transport.keys import KeyPair, without_key
-from . import probe
+from . import local_etcd, probe
 from .probe import free_port
 
+ETCD: Final = "etcd"
 START_TRIES: Final = 3
 """A port that was free may be taken before the child has it."""
 IN_USE: Final = "Address already in use"
@@ -70,6 +71,10 @@ class ClusterOptions:
     stop_ms: int = 30_000
     quiet: bool = True
     """The children's logs go to files in `data`; else to our stderr."""
+    directories: int = 1
+    """Named `directory`, `directory2`, ... More than one needs etcd: `etcd_members`, or the setting `etcd.endpoints`."""
+    etcd_members: int = 0
+    """Members of a local etcd to start, named `etcd1`, `etcd2`, ..."""
 
 
 @define
@@ -85,6 +90,7 @@ class Member:
     said: dict[str, Any] = field(factory=dict)
     """What it said when it was ready: endpoint, term or boot."""
     process: subprocess.Popen[bytes] | None = None
+    kind: str = NODE
 
     @property
     def pid(self) -> int:
@@ -125,6 +131,8 @@ class LocalCluster:
         if DIRECTORY in self.options.nodes or len(set(self.options.nodes)) != len(self.options.nodes) or not self.options.nodes:
             raise ConfigError(f"a cluster needs nodes with unique names other than {DIRECTORY!r}")
         self.config = config if config is not None else load(self.options.values)
+        if self.options.directories > 1 and not (self.options.etcd_members or self.config.settings.etcd.endpoints):
+            raise ConfigError("several directories need etcd: pass --etcd local, or --etcd URL,...")
         self._members: dict[str, Member] = {}
         self._watch: tuple[int, int] | None = None
         self._temporary = False
@@ -147,12 +155,23 @@ class LocalCluster:
     @property
     def nodes(self) -> dict[str, Member]:
         """By name, in the order of the options."""
-        return {name: member for name, member in self._members.items() if name != DIRECTORY}
+        return self._of_kind(NODE)
+
+    @property
+    def directories(self) -> dict[str, Member]:
+        """The leader and its standbys, by name."""
+        return self._of_kind(DIRECTORY)
+
+    def leader(self) -> str:
+        """The name of the directory that serves now. Waits for an election. Raises NoAnswer."""
+        counters = dict(probe.status(self.endpoint, self.options.start_ms, self._key).counters)
+        addresses = {name: without_key(member.endpoint).partition("://")[2] for name, member in self.directories.items()}
+        return next((name for name, address in addresses.items() if f"etcd.leader.{address}" in counters), DIRECTORY)
 
     @property
     def endpoint(self) -> str:
-        """The directory's address."""
-        return self.directory.endpoint
+        """The directory's address, or the addresses of all directories separated by commas."""
+        return ",".join(member.endpoint for member in self.directories.values())
 
     @property
     def config_file(self) -> Path:
@@ -182,14 +201,14 @@ class LocalCluster:
 
     def figures(self) -> dict[str, Flat | None]:
         """What each process counts, by the names of `metrics/page.py`; None: it does not answer. For any thread."""
-        found: dict[str, Flat | None] = {}
-        for name, member in self._members.items():
-            is_directory = name == DIRECTORY
-            found[name if is_directory else f"{NODE}/{name}"] = None
+        found: dict[str, Flat | None] = dict.fromkeys([DIRECTORY, *(f"{NODE}/{name}" for name in self.nodes)])
+        with suppress(probe.NoAnswer):
+            if any(member.alive for member in self.directories.values()):
+                found[DIRECTORY] = dict(probe.status(self.endpoint, FIGURES_MS, self._key).counters)
+        for name, member in self.nodes.items():
             with suppress(probe.NoAnswer):
                 if member.alive:
-                    ask = probe.status if is_directory else probe.node_status
-                    found[name if is_directory else f"{NODE}/{name}"] = dict(ask(member.endpoint, FIGURES_MS, self._key).counters)
+                    found[f"{NODE}/{name}"] = dict(probe.node_status(member.endpoint, FIGURES_MS, self._key).counters)
         return found
 
     # ---- life ------------------------------------------------------------------------------------------------
@@ -198,10 +217,11 @@ class LocalCluster:
         """Start everything and wait until the directory has all nodes ready for use. Raises ClusterError; then nothing runs."""
         try:
             self._prepare()
-            self._start_first(self.directory)
+            for member in (self._of_kind(ETCD) | self.directories).values():
+                self._start_first(member)
             self._write_config(self.endpoint)
             for member in self.nodes.values():
-                member.arguments = ("--endpoints", self.endpoint, *member.arguments)
+                member.arguments = ("--endpoints", self.directory.endpoint, *member.arguments)
                 self._spawn(member)
             for member in self.nodes.values():
                 self._start_first(member)
@@ -213,7 +233,7 @@ class LocalCluster:
     def stop(self) -> None:
         """End what runs, nodes first; SIGKILL for what does not listen. A temporary folder is removed, so no node writes
         its memory there at the end. Idempotent."""
-        for members in (list(self.nodes.values()), [m for m in self._members.values() if m.name == DIRECTORY]):
+        for members in [self._of_kind(kind).values() for kind in (NODE, DIRECTORY, ETCD)]:
             for member in members:
                 self._signal(member, signal.SIGCONT)
                 self._signal(member, signal.SIGKILL if self._temporary else signal.SIGTERM)
@@ -288,6 +308,16 @@ class LocalCluster:
 
     # ---- inside ----------------------------------------------------------------------------------------------
 
+    def _of_kind(self, kind: str) -> dict[str, Member]:
+        return {name: member for name, member in tuple(self._members.items()) if member.kind == kind}
+
+    def _etcd_urls(self, source: str = "") -> tuple[str, ...]:
+        """The addresses at which the process `source` reaches the local etcd."""
+        return tuple(member.endpoint.replace("tcp", "http") for member in self._of_kind(ETCD).values())
+
+    def _program(self, member: Member) -> list[str]:
+        return [sys.executable, "-P", "-m", "pinfold"]
+
     def _is_meant(self, line: NodeLine) -> bool:
         """Does the node itself say that it has this registration? Raises NoAnswer."""
         member = self.nodes.get(line.node)
@@ -307,11 +337,16 @@ class LocalCluster:
         self._watch = os.pipe2(os.O_CLOEXEC)
         if self.options.keys:
             self._key = make_keys(self.keys_folder, self.options.nodes)
+        if count := self.options.etcd_members:
+            for name, (port, command) in local_etcd.members(self.data, count, self.config.settings.etcd.quota_bytes).items():
+                self._members[name] = Member(name, command, self.data, f"tcp://127.0.0.1:{port}", kind=ETCD)
         self._write_config("")
-        self._members[DIRECTORY] = Member(
-            DIRECTORY, (DIRECTORY, "--data", str(self.store_folder)), self.data, self.options.endpoint
-        )
+        for name in (DIRECTORY, *(f"{DIRECTORY}{n}" for n in range(2, self.options.directories + 1))):
+            self._members[name] = Member(name, (DIRECTORY, "--data", str(self.store_folder)), self.data, kind=DIRECTORY)
+        self.directory.endpoint = self.options.endpoint
         for name in self.options.nodes:
+            if name in self.directories | self._of_kind(ETCD):
+                raise ConfigError(f"a node cannot be named {name!r}: another process of the cluster has that name")
             self._members[name] = Member(name, ("node", "--name", name, "--data", str(self.data / name)), self.data)
 
     def _write_config(self, endpoint: str) -> None:
@@ -324,8 +359,11 @@ class LocalCluster:
             given.setdefault(f"stores.{name}.capacity", parse_size_bytes(self.options.store_capacity))
         given |= {"directory.data": self.store_folder, "directory.metrics": "", "node.metrics": ""}  # one page is for all
         given |= {"keys.file": str(file_of(self.keys_folder, ADMIN)) if self.options.keys else "", "keys.list": ""}
+        given |= {"etcd.endpoints": self._etcd_urls()} if self.options.etcd_members else {}
         if endpoint:
-            given |= {"directory.bind": without_key(endpoint), "client.endpoints": (endpoint,), "node.directories": (endpoint,)}
+            first, *others = endpoint.split(",")
+            given |= {"directory.bind": without_key(first), "client.endpoints": (first, *others), "node.directories": (first,)}
+            given |= {"node.standbys": others} if others else {}
         partial = self.config_file.with_suffix(".part")
         partial.write_text(dump(given), encoding="utf-8")
         partial.rename(self.config_file)
@@ -339,7 +377,7 @@ class LocalCluster:
                 self._await_up(member)
                 return
             except ClusterError:
-                taken = IN_USE in member.last_words() and member.endpoint != self.options.endpoint
+                taken = IN_USE in member.last_words() and member.endpoint != self.options.endpoint and member.kind != ETCD
                 if attempt == START_TRIES or not taken:
                     raise
                 member.endpoint = ""
@@ -353,14 +391,19 @@ class LocalCluster:
         reader = self._watch[0]
         flags = ["--bind", without_key(member.endpoint), "--ready-file", str(member.ready_file), "--parent-fd", str(reader)]
         if self.options.keys:
-            role = DIRECTORY if member.name == DIRECTORY else f"{NODE}:{member.name}"
+            role = DIRECTORY if member.kind == DIRECTORY else f"{NODE}:{member.name}"
             flags += ["--key", str(file_of(self.keys_folder, role))]
-        command = [sys.executable, "-P", "-m", "pinfold", "--config", str(self.config_file), *member.arguments, *flags]
+        command = [*self._program(member), "--config", str(self.config_file), *member.arguments, *flags]
+        if member.kind == ETCD:
+            command = [*local_etcd.UNTIL_EOF, *member.arguments]
+        elif member.kind == DIRECTORY and self.options.etcd_members:
+            command += ["--etcd", ",".join(self._etcd_urls(member.name))]
+        stdin = reader if member.kind == ETCD else subprocess.DEVNULL
         log: Any = None if not self.options.quiet else member.log_file.open("ab")
         try:
             # Its own process group: Ctrl-C is for the process at the terminal, which then ends its children in order.
             member.process = subprocess.Popen(
-                command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=log, pass_fds=(reader,),
+                command, stdin=stdin, stdout=subprocess.DEVNULL, stderr=log, pass_fds=(reader,),
                 env=self.environment(member.name), process_group=0,
             )  # fmt: skip
         except OSError as error:
@@ -373,6 +416,8 @@ class LocalCluster:
         """Until it has said that it serves. Raises ClusterError; then it does not run."""
         until = time.monotonic() + self.options.start_ms / 1_000
         while time.monotonic() < until:
+            if member.kind == ETCD and not probe.why_unreached(member.endpoint):
+                return
             if member.ready_file.exists():
                 member.said = json.loads(member.ready_file.read_text(encoding="utf-8"))
                 member.endpoint = member.said["endpoint"]

@@ -122,4 +122,8 @@ class DirectoryProcess:
 def main(settings: Settings, log: Log, *, ready_file: str = "", parent_fd: int = -1) -> int:
     """Run a directory to its end; the exit code."""
     log = log.bind(shard=settings.directory.shard)
+    if settings.etcd.endpoints:
+        from .standby import ElectedDirectory
+
+        return ElectedDirectory(settings, log, ready_file=ready_file, parent_fd=parent_fd).run()
     return DirectoryProcess(settings, log, ready_file=ready_file, parent_fd=parent_fd).run()

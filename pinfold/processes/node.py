@@ -14,6 +14,7 @@ from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from threading import Thread
+from typing import Any
 
 from ..backends.bytework import ThreadedByteWork
 from ..backends.dram import DramTier
@@ -23,6 +24,7 @@ from ..backends.tier import ByteTier, FolderTier, Found, TierCorrupt, TierIo, Ti
 from ..core.ids import CopyId, NodeName, Peer, Tier
 from ..core.node import Node
 from ..loops.intake import Intake
+from ..loops.leader import LeaderWire
 from ..loops.logs import Log
 from ..loops.node import NodeLoop
 from ..loops.roles import NODE, Roles
@@ -34,7 +36,7 @@ from ..settings.sources import ConfigError
 from ..transport.keys import Guests, key_of
 from ..transport.landing import keep_frames_on_heap
 from ..transport.zmq import ServerWire
-from .serving import OPEN, ProcessHost, announce, is_beyond_loopback, metrics_page
+from .serving import OPEN, ProcessHost, announce, clock_ms, is_beyond_loopback, metrics_page
 
 READ_AGAIN_S = 1.0
 """Between two tries to read what could not be read at the start."""
@@ -65,12 +67,15 @@ class NodeProcess:
         self._at_work = False
         self._dram: DramTier | None = None
         self._roles: Roles | None = None
+        self._guests = Guests()
 
     def run(self) -> int:
         """Serve until asked to end; the exit code. Raises ConfigError, TierError, CannotBind."""
         own = self.settings.node
         if why := why_too_large(own.dram_bytes):
             raise ConfigError(why)
+        if own.standbys and len(own.directories) > 1:
+            raise ConfigError("node.standbys needs a single address in node.directories, which lists one per shard")
         keep_frames_on_heap()
         with ExitStack() as stack:
             tiers, stores = self._open_tiers(stack)
@@ -108,9 +113,9 @@ class NodeProcess:
             if is_beyond_loopback(own.bind):
                 self.log.warning(OPEN, peer=own.bind)
             return ServerWire(own.bind, advertise=own.advertise, memory=memory)
-        if not all(map(key_of, own.directories)):
+        if not all(map(key_of, own.directories + own.standbys)):
             raise KeyFileError("this node has an access key, so node.directories needs the directory's: tcp://HOST:PORT#KEY")
-        guests = Guests(directories=own.directories)
+        guests = self._guests = Guests(directories=own.directories + own.standbys)
         self._roles = roles = Roles(guests)
         return ServerWire(
             own.bind, advertise=own.advertise, memory=memory, may_read=lambda peer: roles.may_map(peer, own.tenant),
@@ -120,12 +125,18 @@ class NodeProcess:
     def make_loop(self, host: ProcessHost, wire: ServerWire, bytework: ThreadedByteWork) -> NodeLoop:
         machine = Node(self.settings.node_config(wire.address), self.boot)
         found: deque[Found] = deque()
+        addresses = list(dict.fromkeys([*machine.config.directories, *map(Peer, self.settings.node.standbys)]))
+        following: Any = LeaderWire(wire, addresses, clock_ms, self._follow) if self.settings.node.standbys else wire
         return NodeLoop(
-            machine, host, wire, bytework, self.log, folders=self._folders, found=found, limits=self.settings.node_loop(),
+            machine, host, following, bytework, self.log, folders=self._folders, found=found, limits=self.settings.node_loop(),
             roles=self._roles, intake=Intake(machine, wire, self._dram), read_again=lambda unread: Thread(
                 target=self._read_again, args=(unread, found), name="pinfold-read-again", daemon=True
             ).start(),
         )  # fmt: skip
+
+    def _follow(self, leader: Peer) -> None:
+        self.log.info("following a new leader", peer=leader)
+        self._guests.teller = leader
 
     def _open_tiers(self, stack: ExitStack) -> tuple[Mapping[Tier, ByteTier], Mapping[NodeName, ByteTier]]:
         rooms = {room.tier: room for room in self.settings.node_config(Peer("")).tiers}

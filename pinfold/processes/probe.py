@@ -35,7 +35,7 @@ def ask(
 
 
 def _asked(endpoint: str, question: Callable[[Peer, str], Any], kind: type[T], timeout_ms: int, key: KeyPair | None) -> T:
-    """Asks again every `REPEAT_MS`."""
+    """Asks again every `REPEAT_MS`. `endpoint` may be several addresses, separated by commas."""
     client = Peer(identity_of(f"probe-{os.urandom(8).hex()}", key))
     until, again_ms = clock_ms() + timeout_ms, 0
     why = "timed out"
@@ -43,7 +43,8 @@ def _asked(endpoint: str, question: Callable[[Peer, str], Any], kind: type[T], t
         while clock_ms() < until:
             if clock_ms() >= again_ms:
                 again_ms = clock_ms() + REPEAT_MS
-                wire.send(endpoint, question(client, "probe"))
+                for address in endpoint.split(","):
+                    wire.send(address, question(client, "probe"))
             for _, message in wire.poll(max(0, min(again_ms, until) - clock_ms())):
                 if isinstance(message, kind) and message.token == "probe":
                     return message

@@ -7,6 +7,7 @@
     |-- client       ClientSettings + the fields of `core.client.state.ClientConfig`
     |-- logging      LoggingSettings
     |-- keys         KeySettings
+    |-- etcd         EtcdSettings
     `-- stores       any number of StoreSettings, by name
 
 `keys_of` derives settings from the state machines' configuration classes, whose field docstrings are the descriptions. In code
@@ -159,6 +160,21 @@ class NodeSettings:
     workers: int = _key(Kind.COUNT, 2, "threads for SSD and shared store I/O", low=1, high=256)
     work_max: int = _key(Kind.COUNT, 1_024, "maximum queued or running storage I/O operations", low=1, high=1_000_000)
     group_slots: int = _key(Kind.COUNT, 0, "Deprecated: `node.group` as a number of blocks of `blocks.bytes`.")
+    standbys: tuple[str, ...] = _key(Kind.LIST, (), "further addresses of a highly available directory; any of them may lead")
+
+
+@define(frozen=True)
+class EtcdSettings:
+    endpoints: tuple[str, ...] = _key(Kind.LIST, (), "URLs of etcd members; keeps the metadata in etcd and enables failover")
+    prefix: str = _key(Kind.TEXT, "/pinfold", "prefix of this cluster's keys in etcd")
+    lease_ms: int = _key(Kind.DURATION, 3_000, "silence of the leader after which a standby takes over", low=1_000, high=600_000)
+    history_ms: int = _key(Kind.DURATION, 120_000, "age at which etcd's history is compacted", low=1_000, high=DAY_MS)
+    quota_bytes: int = _key(Kind.SIZE, 2**31, "etcd's --quota-backend-bytes, if etcd does not report it", low=2**20)
+    ca_file: str = _key(Kind.TEXT, "", "CA certificate of the etcd members (PEM)")
+    cert_file: str = _key(Kind.TEXT, "", "client certificate for etcd (PEM)")
+    key_file: str = _key(Kind.TEXT, "", "private key of the client certificate (PEM)")
+    user: str = _key(Kind.TEXT, "", "etcd user name")
+    password_file: str = _key(Kind.TEXT, "", "file with the etcd user's password")
 
 
 @define(frozen=True)
@@ -206,6 +222,7 @@ class Settings:
     directory_limits: dict[str, Any]
     node_limits: dict[str, Any]
     client_limits: dict[str, Any]
+    etcd: EtcdSettings = EtcdSettings()
 
     def directory_config(self) -> DirectoryConfig:
         """The directory machine's configuration; store capacities in slots."""
@@ -285,6 +302,7 @@ SECTIONS: Final[dict[str, type]] = {
     "client": ClientSettings,
     "logging": LoggingSettings,
     "keys": KeySettings,
+    "etcd": EtcdSettings,
 }
 
 LIMITS: Final[dict[str, type]] = {"directory": DirectoryConfig, "node": NodeConfig, "client": ClientConfig}

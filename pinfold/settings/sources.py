@@ -333,7 +333,7 @@ def _check(values: Mapping[str, Any], origins: Mapping[str, str]) -> None:
         page = _PAGE.fullmatch(values[path])
         if values[path] and (page is None or int(page[2]) > PORT_MAX):
             raise ConfigError(f"{origins[path]}: {path} must be HOST:PORT, such as 127.0.0.1:9400, not {values[path]!r}")
-    for path in ("node.directories", "client.endpoints"):
+    for path in ("node.directories", "node.standbys", "client.endpoints"):
         for endpoint in values[path]:
             _check_endpoint(path, endpoint, origins[path], needed=True)
     if not values["node.dram"] and not values["node.ssd"]:

@@ -41,6 +41,7 @@ pinfold_answer_seconds
 pinfold_commit_seconds
 pinfold_copies_rotten_total
 pinfold_dropped_messages_total
+pinfold_etcd_bytes kind
 pinfold_evictions_total cause
 pinfold_failed_commits_total outcome
 pinfold_failed_work_total reason
@@ -51,6 +52,7 @@ pinfold_groups_lost_total
 pinfold_heartbeat_seconds
 pinfold_hits_total tier
 pinfold_holds kind
+pinfold_leader directory
 pinfold_misses_total
 pinfold_move_seconds
 pinfold_moved_bytes_total
@@ -71,6 +73,7 @@ pinfold_room_in_vain_total
 pinfold_sent_bytes_total
 pinfold_sessions
 pinfold_shed_messages_total
+pinfold_standby_lag_seconds directory
 pinfold_storage_seconds work tier
 pinfold_store_size_bytes store
 pinfold_store_used_bytes store

@@ -18,7 +18,7 @@ from ...core.answers import StatusReport
 from ...loops.roles import ADMIN
 from ...metrics import Flat
 from ...processes import probe
-from ...processes.cluster import ClusterError, ClusterOptions, LocalCluster, Member
+from ...processes.cluster import ETCD, ClusterError, ClusterOptions, LocalCluster, Member
 from ...settings.keys import client_key, file_of
 from ...settings.sources import Config
 from ...transport.keys import without_key
@@ -163,6 +163,11 @@ class ChaosCluster(LocalCluster):
         with exempt():
             return probe.status(self.endpoint, timeout_ms, self._key)
 
+    def leader(self) -> str:
+        """The name of the directory that serves now. Waits for an election."""
+        with exempt():
+            return super().leader()
+
     def wait_until(self, condition: Callable[[], object], timeout_ms: int = 30_000) -> None:
         """Poll `condition` until it is true. Raises TimeoutError."""
         until = time.monotonic() + timeout_ms / 1_000
@@ -228,6 +233,9 @@ class ChaosCluster(LocalCluster):
             member.process = subprocess.Popen(
                 member.arguments, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment, process_group=0
             )
+
+    def _etcd_urls(self, source: str = "") -> tuple[str, ...]:
+        return tuple(self.address(name, source=source) for name in self._of_kind(ETCD)) if source else super()._etcd_urls()
 
     def _signal(self, member: Member, number: int) -> None:
         if pid := member.pid:

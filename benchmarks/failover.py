@@ -1,0 +1,268 @@
+"""Failover under write load, on real processes: three etcd members, two directories, two nodes, authentication on.
+
+    python -m benchmarks.failover [--groups 100000] [--rounds 5] [--write]
+
+The bulk of the groups have metadata but no bytes: each node's disk scan reports them, and the directory adopts them.
+"""
+
+import argparse
+import os
+import re
+import statistics
+import subprocess
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from hashlib import sha256
+from itertools import count, pairwise
+from pathlib import Path
+from threading import Event
+
+from pinfold import CallFailed, Key, Layout
+from pinfold.chaos.history.record import Recorder
+from pinfold.processes.cluster import ClusterOptions, LocalCluster
+from pinfold.processes.probe import NoAnswer
+from pinfold.testing import ChaosCluster
+
+PAGE = Path(__file__).parents[1] / "docs" / "operations" / "high-availability.md"
+BLOCK = bytes(range(256)) * 16
+PATIENCE_MS = 300_000
+
+
+def key_of(name):
+    return Key("default", "maker/model-70B", "5" * 64, Layout(), sha256(str(name).encode()).hexdigest(), 1)
+
+
+def command(*arguments):
+    return subprocess.run([sys.executable, "-m", "pinfold", *map(str, arguments)], capture_output=True, text=True, check=False)
+
+
+class Load:
+    """A writer that pins some of its groups, and a reader of known routes. Both run until the `with` block ends."""
+
+    def __init__(self, cluster):
+        self.cluster, self.recorder, self.stop = cluster, Recorder(time.monotonic_ns), Event()
+        self.writer, self.reader = (cluster.connect(name) for name in ("writer", "reader"))
+        self.recorder.watch("writer", self.writer._loop.driver)
+        self.puts, self.pinned, self.reads, self.failed_reads = [], [], 0, 0
+
+    def __enter__(self):
+        self.writer.put_cache(key_of("read"), [BLOCK], keep_pin=True, timeout_ms=PATIENCE_MS)
+        self.reader.get_cache(key_of("read"), timeout_ms=PATIENCE_MS)
+        self.pool = ThreadPoolExecutor(2)
+        self.work = [self.pool.submit(self._write), self.pool.submit(self._read)]
+        self.next_put()
+        return self
+
+    def __exit__(self, *error):
+        self.stop.set()
+        self.pool.shutdown()
+        for each in self.work:
+            each.result()
+
+    def _write(self):
+        for number in count():
+            if self.stop.wait(0.02):
+                return
+            key, begun, pins = key_of(f"put {number}"), time.monotonic(), len(self.puts) % 20 == 0
+            with suppress(CallFailed):
+                self.writer.put_cache(key, [BLOCK], keep_pin=pins)
+                self.puts.append((begun, time.monotonic()))
+                self.pinned += [key] * pins
+
+    def _read(self):
+        while not self.stop.wait(0.05):
+            self.reads += 1
+            try:
+                self.failed_reads += bytes(self.reader.get_cache(key_of("read")).data[0]) != BLOCK
+            except CallFailed:
+                self.failed_reads += 1
+
+    def next_put(self):
+        """Wait for a put that begins after now, and return when it ended."""
+        now = time.monotonic()
+        self.cluster.wait_until(lambda: self.puts and self.puts[-1][0] > now, PATIENCE_MS)
+        return next(ended for begun, ended in self.puts if begun > now)
+
+    def audit(self):
+        """Counts that must be 0."""
+        history, file = self.recorder.history(), self.cluster.data / "history.jsonl"
+        history.save(file)
+        copies = [op.copy for op in history.ops if op.op == "create" and op.copy]
+        assert len(copies) >= len(self.puts)
+        checked = command("history", "check", file)
+        print(checked.stdout[-1500:], checked.stderr[-1500:], file=sys.stderr)
+        return {
+            "Holds lost": sum(not self.writer.describe(key).holds for key in self.pinned),
+            "Copy IDs issued twice": len(copies) - len(set(copies)),
+            "Failed reads by known routes": self.failed_reads,
+            "Histories rejected by the checker": int(checked.returncode != 0),
+            "Processes that exited": len(self.cluster.ended()),
+        }
+
+
+def counters(cluster):
+    with suppress(NoAnswer):
+        return dict(cluster.status().counters)
+    return {}
+
+
+def await_standby(cluster):
+    def is_warm():
+        time.sleep(0.2)
+        return any(name.startswith("etcd.lag_ms.") and ms < 1_500 for name, ms in counters(cluster).items())
+
+    cluster.wait_until(is_warm, PATIENCE_MS)
+
+
+def fail_over(cluster, load, fault):
+    """Apply the `ChaosCluster` method `fault` to the leader. Returns the seconds until a new put has succeeded."""
+    await_standby(cluster)
+    leader = cluster.leader()
+    begun = time.monotonic()
+    getattr(cluster, fault)(leader)
+    took = load.next_put() - begun
+    cluster.wait_until(lambda: cluster.leader() != leader)
+    cluster.heal()
+    return took
+
+
+def fail_member(cluster, load, fault, member):
+    """Returns the longest gap between puts in two leases, and whether a new term began."""
+    term, first = load.writer._loop.machine.state.term, len(load.puts) - 1
+    getattr(cluster, fault)(member)
+    time.sleep(2 * cluster.config.settings.etcd.lease_ms / 1_000)
+    load.next_put()
+    cluster.heal()
+    time.sleep(1)
+    load.next_put()
+    ends = [ended for _, ended in load.puts[first:]]
+    return max(b - a for a, b in pairwise(ends)), load.writer._loop.machine.state.term != term
+
+
+class FilledCluster(ChaosCluster):
+    groups = 0
+
+    def _program(self, member):
+        share = self.groups // len(self.nodes)
+        if member.name not in self.nodes:
+            return super()._program(member)
+        first = share * list(self.nodes).index(member.name)
+        return [sys.executable, "-c", f"from benchmarks.failover import filled_node; filled_node({first}, {share})"]
+
+    def _spawn(self, member):
+        if member.name == "directory" and not member.starts:
+            command("--config", self.config_file, "restore", "--from-nodes", "--cluster", "bench").check_returncode()
+        super()._spawn(member)
+
+
+def filled_node(first, share):
+    from pinfold.backends.tier import Found
+    from pinfold.cli import main
+    from pinfold.core.commands import Spec
+    from pinfold.core.ids import CopyId, Tier, group_id
+    from pinfold.loops.node import NodeLoop
+
+    def recover(loop, ssd):
+        ssd.scan(verify_bytes=False)
+        for number in range(first + 1, first + share + 1):
+            key = key_of(number)
+            loop.step(Found(CopyId(0, number, 0), Spec(group_id(key), key, (4096,)), bytes(16), (0,)).event(Tier.SSD))
+
+    NodeLoop._recover = recover
+    sys.exit(main())
+
+
+def cpu_s(pid):
+    return sum(map(int, Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:13])) / os.sysconf("SC_CLK_TCK")
+
+
+def churn(seconds):
+    """Table rows: directory CPU per put into a full cache, in interleaved batches of 32, and etcd's size meanwhile."""
+    from pinfold import connect
+
+    values = {"node.dram": "4MiB", "node.ssd": "0", "etcd.history": "3s"}
+    lmdb, etcd = (LocalCluster(ClusterOptions(("n1",), values=values, stores=(), etcd_members=n)) for n in (0, 3))
+    with lmdb, etcd, connect(lmdb.endpoint) as one, connect(etcd.endpoint) as other:
+        numbers, sizes, puts = count(), [], 0
+
+        def put():
+            for cache in (one, other):
+                stored = cache.put_many([(key_of(next(numbers)), [BLOCK]) for _ in range(32)], timeout_ms=60_000)
+                assert not any(isinstance(each, CallFailed) for each in stored), stored
+            return 32
+
+        for _ in range(32):
+            put()
+        before = [cpu_s(each.directory.pid) for each in (lmdb, etcd)]
+        for _ in range(4):
+            until = time.monotonic() + seconds / 4
+            while time.monotonic() < until:
+                puts += put()
+            sizes.append(f"{etcd.figures()['directory']['etcd.bytes.used'] / 1e6:.1f}")
+        a, b = (1e6 * (cpu_s(each.directory.pid) - was) / puts for each, was in zip((lmdb, etcd), before, strict=True))
+    yield "Directory CPU per put (full cache, batches of 32)", f"etcd {b:.0f} µs, LMDB {a:.0f} µs: {b / a:.2f} times"
+    yield f"etcd's size after each quarter of those {puts:,} puts (`etcd.history` 3 s)", f"{', '.join(sizes)} MB"
+
+
+def campaign(options):
+    values = {"node.dram": "256MiB", "node.ssd": "16GiB", "node.scrub": "0"} | dict(each.split("=") for each in options.set)
+    cluster = FilledCluster(
+        ClusterOptions(("n1", "n2"), options.data, values, (), keys=True, start_ms=3 * PATIENCE_MS, directories=2, etcd_members=3)
+    )
+    cluster.groups = options.groups
+    with cluster:
+        assert cluster.status(PATIENCE_MS).groups >= options.groups
+        with Load(cluster) as load:
+            for fault in options.faults.split(","):
+                times = [fail_over(cluster, load, fault) for _ in range(options.rounds)]
+                result = f"median {statistics.median(times):.1f} s, worst {max(times):.1f} s"
+                yield f"First put after `{fault}` of the leader", result
+            if options.outage:
+                yield from etcd_faults(cluster, load, options.outage)
+        assert cluster.status(PATIENCE_MS).groups >= options.groups + len(load.puts)
+        yield "Workload", f"{len(load.puts):,} puts, {len(load.pinned)} pins, {load.reads:,} reads"
+        yield from load.audit().items()
+
+
+def etcd_faults(cluster, load, outage_s):
+    members = ("etcd1", "etcd2", "etcd3")
+    await_standby(cluster)
+    for fault in ("kill", "pause"):
+        gaps, changes = zip(*[fail_member(cluster, load, fault, member) for member in members], strict=True)
+        yield f"`{fault}` of each etcd member in turn", f"{sum(changes)} failovers, longest gap between puts {max(gaps):.1f} s"
+    for member in members:
+        cluster.kill(member)
+    begun = time.monotonic()
+    yield from churn(0.6 * outage_s)  # on other clusters, while this one is idle
+    time.sleep(max(0, begun + outage_s - time.monotonic()))
+    back = time.monotonic()
+    for member in members:
+        cluster.start_again(member)
+    yield f"First put after restarting etcd, all down for {back - begun:.0f} s", f"{load.next_put() - back:.1f} s"
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--groups", type=int, default=100_000)
+    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--faults", default="kill,pause,partition,terminate")
+    parser.add_argument("--outage", type=int, default=60, help="seconds without etcd; 0 skips all measurements of etcd")
+    parser.add_argument("--set", action="append", default=[], metavar="SETTING=VALUE")
+    parser.add_argument("--data", type=Path, help="keep data and logs in this new folder")
+    parser.add_argument("--write", action="store_true", help=f"replace the table in {PAGE.name}")
+    options, lines, loads = parser.parse_args(), ["| Measurement | Result |", "|---|---|"], []
+    for name, value in campaign(options):
+        lines.append(f"| {name} | {value} |")
+        loads.append(os.getloadavg()[0])
+        print(lines[-1], flush=True)
+    host = f"{os.cpu_count()} cores at a load average of {min(loads):.0f} to {max(loads):.0f}"
+    lines += ["", f"{options.groups:,} groups, {options.rounds} rounds per fault, all processes on {host}."]
+    print(lines[-1])
+    if options.write:
+        PAGE.write_text(re.sub(r"(?s)(?<=<!-- failover -->\n).*(?=<!-- end -->)", "\n".join(lines) + "\n", PAGE.read_text()))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,106 @@
+"""Model checking of two directory loops on one store: every interleaving of their store operations."""
+
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from threading import Semaphore
+
+import pytest
+
+from pinfold.backends.base import StoreFenced
+from pinfold.backends.memory import Fault, MemoryStore
+from pinfold.chaos.simulator import plan
+from pinfold.chaos.simulator.trace import Trace
+from pinfold.chaos.simulator.world import World
+from pinfold.core.answers import SessionOpened
+from pinfold.core.commands import OpenSession
+from pinfold.core.directory.state import RECORD_TYPES, DirectoryConfig
+from pinfold.core.effects import SESSIONS
+from pinfold.loops.directory import DirectoryLoop
+from pinfold.loops.logs import Log
+
+EMPTY = MemoryStore(RECORD_TYPES)
+
+
+class Process:
+    """A loop's host, transport and store. It stops before each store operation until it is scheduled."""
+
+    reason, fds, ready_fds = "", (), ()
+    look = pause = unreachable = take_problems = lambda self, *given: []
+    clock_us = int
+
+    def __init__(self, name, store, stopped, claims):
+        self.name, self.store, self.stopped, self.claims = name, store, stopped, claims
+        self.scheduled, self.inbox, self.sessions, self.running = Semaphore(0), [], [], False
+        self.loop = DirectoryLoop(DirectoryConfig(), self, self, lambda: store.reopen() or self, Log("", threshold=1_000))
+
+    def __getattr__(self, name):
+        if self.running and name in ("term", "load", "commit"):
+            self.wait()
+        return getattr(self.store, name)
+
+    def wait(self):
+        self.stopped.release()
+        self.scheduled.acquire()
+
+    def fence(self, term):
+        if self.running:
+            self.wait()
+        self.store.fence(term)
+        self.claims += [self.name] * (self.claims[-1:] != [self.name])
+
+    def poll(self, *given):
+        found, self.inbox = self.inbox, []
+        return found
+
+    def send(self, target, message):
+        if isinstance(message.answer, SessionOpened):
+            self.sessions.append(message.answer.session)
+
+    def run(self, clients):
+        self.running = True
+        try:
+            with suppress(StoreFenced):
+                if not self.loop.begun:
+                    self.loop.begin(self)
+                for client in clients:
+                    self.inbox.append((client, OpenSession(client, "token", lease_ms=10_000)))
+                    self.loop.turn()
+        finally:
+            self.running = False
+            self.stopped.release()
+
+
+@pytest.mark.parametrize("faults", [None, (), (Fault.UNKNOWN_DONE,), (Fault.UNKNOWN_LOST,), (Fault.REFUSED,) * 3], ids=str)
+def test_no_interleaving_loses_a_commit_repeats_an_id_or_reinstates_a_deposed_leader(faults):
+    """With `faults` None both start at once. Otherwise one leads, and its next commits meet the faults."""
+    schedules, endings = [()], set()
+    with ThreadPoolExecutor(2) as pool:
+        while schedules:
+            prefix, taken, claims, work, store, stopped = schedules.pop(), [], [], [], EMPTY.copy(), Semaphore(0)
+            both = old, new = [Process(name, store.rival(), stopped, claims) for name in ("old", "new")]
+            if faults is not None:
+                old.loop.begin(old)
+                old.store.inject(*faults)
+            for process, clients in ((old, "ab"), (new, "c")):
+                work.append(pool.submit(process.run, clients))
+                stopped.acquire()
+            while runnable := [n for n in (0, 1) if both[n].running]:
+                if len(taken) >= len(prefix):
+                    schedules += [(*taken, other) for other in runnable[1:]]
+                taken.append(prefix[len(taken)] if len(taken) < len(prefix) else runnable[0])
+                both[taken[-1]].scheduled.release()
+                stopped.acquire()
+            assert [each.result() for each in work] == [None, None]
+            issued, leader = old.sessions + new.sessions, old if claims[-1] == "old" else new
+            assert len(issued) == len(set(issued)), taken
+            assert set(issued) <= set(store.load()[SESSIONS]) == set(leader.loop.machine.state.sessions), taken
+            assert len(claims) == len(set(claims)), taken
+            endings.add((bool(old.sessions), bool(new.sessions)))
+    assert endings >= {(True, True), (False, True)}
+
+
+def test_a_simulated_predecessor_cannot_commit_during_the_takeover():
+    world = World(plan(5, steps=1, profile="calm").shape, print, Trace())
+    world.start_directory()
+    world.depose()
+    assert world.directory.state.meta.term == 2
