@@ -126,6 +126,21 @@ def test_no_store_can_be_made_on_a_full_disk(small_disk: Path) -> None:
         LmdbStore(small_disk / "s", KIT_SCHEMA)
 
 
+def test_an_existing_store_opens_on_a_full_disk_and_is_claimed_when_there_is_room(small_disk):
+    with LmdbStore(small_disk / "s", KIT_SCHEMA) as store:
+        store.fence(1)
+    with (small_disk / "ballast").open("wb", buffering=0) as file, suppress(OSError):
+        while file.write(bytes(4096)):
+            pass
+    with LmdbStore(small_disk / "s", KIT_SCHEMA) as store:
+        assert store.load()["small"] == {}
+        with pytest.raises(StoreFull):
+            store.fence(2)
+        (small_disk / "ballast").unlink()
+        store.fence(2)
+        assert store.commit(batch(0)) is Outcome.DONE
+
+
 def batch(number: int) -> list[tuple[str, Any, Small]]:
     return [("small", (number, part), Small(part, "x" * 2000)) for part in range(8)]
 
