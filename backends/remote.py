@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from ..core.effects import Instance
 from ..core.ids import CopyId
+from . import fence
 from .files import Files
 from .filetier import FileTier, parse_name
 from .tier import TierFull, TierLost
@@ -36,6 +38,20 @@ class RemoteDirectoryStore(FileTier):
                 except TierLost:
                     continue  # deleted or published under its new name since the names were listed
         return total
+
+    def fence(self, shard: int, term: int) -> None:
+        """See `FencedStore`."""
+        self._files.vouch()
+        fence.advance(self._files.directory, shard, term)
+
+    def release_in(self, term: int, instance: Instance) -> None:
+        """See `FencedStore`."""
+        with fence.held(self._files.directory, instance.copy.shard) as current:
+            if term >= current or instance.copy in self._writing:
+                self.release(instance)
+
+    def _own_name(self, name: str) -> bool:
+        return name.startswith(fence.PREFIX)
 
     def _admit(self, copy: CopyId, file_bytes: int) -> None:
         if self.capacity_bytes is None:

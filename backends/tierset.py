@@ -28,6 +28,7 @@ from ..core.events import (
 )
 from ..core.ids import NO_COPY, CopyId, NodeName, Tier, manifest_hash
 from ..core.reports import Condition, InventoryEntry
+from .fence import FencedStore
 from .tier import ByteTier, TierCorrupt, TierError, TierLost, TierRefused, runs
 from .volatile import VolatileTier
 
@@ -89,11 +90,17 @@ class TierSet:
         if isinstance(work, CloneInstance):
             return InstanceCloned(work.job, work.target.copy, self._clone(work))
         if isinstance(work, ReleaseInstance):
-            self.tier_of(work.instance).release(work.instance)
+            tier = self.tier_of(work.instance)
+            if work.term and isinstance(tier, FencedStore):
+                tier.release_in(work.term, work.instance)
+            else:
+                tier.release(work.instance)
             return InstanceReleased(work.job, work.instance.copy)
         store = self.stores.get(work.store)
         if store is None:
             raise TierRefused(f"this node has no store {work.store}")
+        if work.fence is not None and isinstance(store, FencedStore):
+            store.fence(*work.fence)
         return StoreListed(work.job, work.store, store.copies(work.sought), _whole(store, work.sought))
 
     def _clone(self, work: CloneInstance) -> bytes:

@@ -280,6 +280,8 @@ class Awaited:
     state: int
     epoch: int
     reason: Reason
+    waiting_for: str = added("")
+    """After the timeout of a wait for a purge, what the purge waits for."""
 
 
 @define

@@ -100,6 +100,8 @@ class ReleaseInstance:
 
     job: int
     instance: Instance
+    term: int = 0
+    """For an object of a shared store, the term that ordered it. The object stays if a later term has fenced the store."""
 
 
 @define
@@ -110,6 +112,8 @@ class ListStore:
     job: int
     store: NodeName
     sought: tuple[CopyId, ...] = ()
+    fence: tuple[int, int] | None = None
+    """A shard and term. Before the listing, that shard's releases of earlier terms must have finished or been disabled."""
 
 
 Transfer = StoreBlocks | VerifyInstance | LoadBlocks | CloneInstance | ReleaseInstance | ListStore

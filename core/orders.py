@@ -72,6 +72,8 @@ class Scan:
 
     store: NodeName
     sought: tuple[CopyId, ...] = ()
+    adopting: bool = added(False)
+    """The directory may adopt what is listed, so first fence off the `FreeObject` orders of earlier terms."""
 
 
 @define

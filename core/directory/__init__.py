@@ -42,6 +42,7 @@ from . import (
     restoring,
     rollback,
     sessions,
+    texts,
     usage,
 )
 from .state import OWN, DirectoryConfig, DirectoryState, Link, Mark, Meta
@@ -272,7 +273,7 @@ def _command(turn: Turn, command: Command, *, may_wait: bool = True) -> None:
 
 def apply(turn: Turn, session: SessionId, hold: HoldId, body: Body) -> ItemAnswer:
     """One command body: an answer, and its change; or a refusal, and none."""
-    answer = _BODIES[type(body)](turn, session, hold, body)
+    answer = texts.too_long(turn.config, body) or _BODIES[type(body)](turn, session, hold, body)
     if isinstance(answer, Refusal):
         turn.count(f"refused_{answer.reason}")
         return Refused(answer, turn.revision)
@@ -314,7 +315,8 @@ def apply_batch(turn: Turn, session: SessionId, first: HoldId, batch: Batch) -> 
 
 def _query(answer: Callable[[Turn, Any], Any]) -> Callable[[Turn, Any], None]:
     def handle(turn: Turn, event: Any) -> None:
-        sessions.told(turn, event.client, event.token, answer(turn, event))
+        refusal = texts.too_long(turn.config, event)
+        sessions.told(turn, event.client, event.token, Refused(refusal, turn.revision) if refusal else answer(turn, event))
 
     return handle
 

@@ -28,7 +28,7 @@ from . import capacity, health, quotas, table
 from .holds import lose
 from .indexes import add, count_group, enter_order, enter_route, leave_order, note, unindex
 from .rows import NOWHERE, Known, can_be_heir, is_readable
-from .state import Copy, DirectoryState, Group, GroupRecord, ScanNote
+from .state import Copy, DirectoryState, Group, GroupRecord, ScanNote, is_awaited
 from .table import READABLE, On, Row
 from .turn import Turn
 
@@ -326,7 +326,7 @@ def order_freeing(turn: Turn, copy: Copy) -> None:
 
 def order_scan(turn: Turn, store: NodeName, steward: NodeName, due: int, sought: tuple[CopyId, ...] = ()) -> None:
     """Order a list of a store's objects. `due`: when the next one is."""
-    number = turn.order(steward, orders.Scan(store, sought), NO_COPY)
+    number = turn.order(steward, orders.Scan(store, sought, is_awaited(turn.state, store)), NO_COPY)
     turn.state.scans[store] = ScanNote(steward, number, turn.revision, due, sought)
 
 

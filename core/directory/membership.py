@@ -12,7 +12,7 @@ from ..errors import Refusal
 from ..evolve import evolve
 from ..ids import CopyId, GroupId, NodeName, Peer, Reason, Role, Tier
 from ..reports import Heartbeat, Register
-from . import capacity, leases, moving, pinning
+from . import capacity, leases, moving, pinning, purging
 from .ledger import copy_in, happen, read_off
 from .state import DirectoryState, Group, Link, Mark, Node
 from .table import On
@@ -213,7 +213,8 @@ def lapse(turn: Turn, node: Node) -> None:
     """The lease is over: what was coming or going leaves the record, the rest is absent, holds stay (rule 9)."""
     state = turn.state
     turn.next_revision()
-    lapsed = evolve(node, alive=False)
+    is_empty = purging.has_told(state, node) and not state.copies_at.get(node.name) and node.name not in state.comparing
+    lapsed = evolve(node, alive=False, retired=node.draining and is_empty)
     state.nodes[node.name] = lapsed
     turn.persist.append((effects.NODES, node.name, lapsed))
     state.node_due.pop(node.name, None)

@@ -125,7 +125,7 @@ def _pass_ends(turn: Turn, name: str, found: bool) -> None:
     if not purged.last:
         turn.next_revision()
         _put(turn, name, evolve(purged, last=turn.revision))
-    elif found or not all(_has_told(state, node) for node in state.nodes.values()) or _awaits(state):
+    elif found or not all(node.retired or has_told(state, node) for node in state.nodes.values()) or _awaits(state):
         return
     elif not [store for store in turn.config.stores if not _is_tidy(turn, store.name, purged.last)]:  # all are scanned at once
         del state.passes[name]
@@ -133,7 +133,14 @@ def _pass_ends(turn: Turn, name: str, found: bool) -> None:
         turn.emptied.append(NodeName(name))
 
 
-def _has_told(state: DirectoryState, node: Node) -> bool:
+def obstacle(state: DirectoryState) -> str:
+    """What purges in progress wait for."""
+    places = [name for name, node in state.nodes.items() if not (node.retired or has_told(state, node))]
+    places += [place for place in state.marks if place not in (OWN, *places) and is_awaited(state, place)]
+    return f"an inventory from {', '.join(places)}" if places else "holds and writes to end, and nodes and stores to delete"
+
+
+def has_told(state: DirectoryState, node: Node) -> bool:
     """Is the node there, with nothing that is in no record? One that was away may have old copies that the records have lost."""
     link = state.links.get(node.name)
     return node.alive and link is not None and link.ready and not link.strange

@@ -24,7 +24,7 @@ from ..errors import Refusal
 from ..ids import NO_COPY, CopyId, GroupId, NodeName, Peer, Reason, Role, State, Tier
 from ..reports import Part
 from ..selection import matches
-from . import capacity, health, pinning, prefetch, table
+from . import capacity, health, pinning, prefetch, purging, table, texts
 from .holds import find, line_of
 from .indexes import drop_from, ids_after
 from .ledger import NO_COPIES, authority_of, copy_in
@@ -176,9 +176,9 @@ OF_PLACES = ("drained", "purged")  # what is named in `node`
 def await_(turn: Turn, event: Await) -> None:
     """Answer at once if it has happened; else wait, at most `timeout_ms` and `wait_ms_max`."""
     state, config = turn.state, turn.config
-    refusal = None
+    refusal = texts.too_long(config, event)
     if event.want not in WANTS:
-        refusal = Refusal("BadRequest", f"{event.want!r} is not one of {', '.join(WANTS)}", check="want")
+        refusal = Refusal("BadRequest", f"{event.want[:80]!r} is not one of {', '.join(WANTS)}", check="want")
     elif event.want == "drained" and event.node not in state.nodes:
         refusal = Refusal("UnknownNode", f"{event.node!r}", check="known_node")
     elif event.want == "purged" and event.node not in state.purges:
@@ -255,7 +255,8 @@ def _of_copy(copy: Copy | None) -> str:
 def _tell(turn: Turn, waiter: Waiter, outcome: str) -> None:
     group = turn.state.groups.get(waiter.group)
     if group is None:
-        answer = Awaited(waiter.group, outcome, -1, 0, Reason.NONE)
+        obstacle = purging.obstacle(turn.state) if (waiter.want, outcome) == ("purged", "timeout") else ""
+        answer = Awaited(waiter.group, outcome, -1, 0, Reason.NONE, obstacle)
     else:
         answer = Awaited(group.id, outcome, int(group.state), group.epoch, group.reason)
     told(turn, waiter.client, waiter.token, answer)

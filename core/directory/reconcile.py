@@ -97,6 +97,8 @@ def _fact(turn: Turn, node: Node, fact: Fact) -> Refusal | None:
     if isinstance(fact, CopyLost):
         return moving.gone(turn, group, copy, fact.reason)
     assert isinstance(fact, Freed)
+    if copy.store and copy.role not in (FREEING, INCOMING) and state.restored:  # a scan finds out whether the object is gone
+        return Refusal("StaleReport", f"{fact.copy} was adopted after that order", check="legal")
     return moving.gone(turn, group, copy, Reason.NONE if copy.role is FREEING else Reason.LOST)
 
 

@@ -47,7 +47,7 @@ def forget(turn: Turn) -> None:
     for name, node in tuple(state.nodes.items()):
         if node.alive:
             membership.lapse(turn, node)
-        unknown = evolve(state.nodes[name], boot=membership.NOBODY, incarnation=turn.next_revision())
+        unknown = evolve(state.nodes[name], boot=membership.NOBODY, incarnation=turn.next_revision(), retired=False)
         state.nodes[name] = unknown
         turn.persist.append((effects.NODES, name, unknown))
 

@@ -145,6 +145,8 @@ class Node:
     """The largest group that it takes; 0: any."""
     copies_max: int = added(0)
     host: str = added("")
+    retired: bool = added(False)
+    """It was drained and empty when its lease ended, so no purge waits for it."""
 
 
 @define
@@ -608,7 +610,8 @@ class DirectoryConfig:
     name_chars_max: int = 255
     """Maximum length of a node name, session name or session token."""
     key_chars_max: int = 8_192
-    """Maximum combined length of a group's tenant, model, model revision, prefix and request ID."""
+    """Maximum combined length of a group's tenant, model, model revision, prefix and request ID. The same limit applies to
+    its root, sequence and layout together, and to each other text field of a request."""
     holds_told_max: int = 10_000
     """Maximum holds listed in one response. A session receives the rest when it reopens after releasing these."""
     lost_told_max: int = 1_000

@@ -57,7 +57,7 @@ def take_free_object(turn: Turn, order: Order, body: FreeObject) -> None:
         place = Place(Instance(body.copy, Tier.REMOTE_SSD, (), body.store), (), Stage.RETIRING)
         copy = turn.put(Copy(body.copy, NO_SPEC, Condition.FREEING, (place,), store=body.store))
     if copy is not None and copy.store == body.store:
-        let_go(turn, copy, wanted=True)
+        let_go(turn, evolve(copy, freed_in=order.term), wanted=True)
 
 
 def take_scan(turn: Turn, order: Order, body: Scan) -> None:
@@ -66,7 +66,7 @@ def take_scan(turn: Turn, order: Order, body: Scan) -> None:
     if body.store in turn.config.stores and (body.store, order.shard) not in running:
         stamp = (order.shard, order.term, order.incarnation, order.number)
         job = turn.begin(Kind.LIST, CopyId(order.shard, 0, 0), Tier.REMOTE_SSD, store=body.store, order=stamp)
-        turn.transfer(ListStore(job, body.store, body.sought))
+        turn.transfer(ListStore(job, body.store, body.sought, (order.shard, order.term) if body.adopting else None))
 
 
 def store_listed(turn: Turn, work: Work, event: StoreListed) -> None:
@@ -134,7 +134,7 @@ def settle(turn: Turn, copy_id: CopyId) -> None:
 
 def release(turn: Turn, copy_id: CopyId, instance: Instance) -> None:
     job = turn.begin(Kind.RELEASE, copy_id, instance.tier)
-    turn.transfer(ReleaseInstance(job, instance))
+    turn.transfer(ReleaseInstance(job, instance, turn.state.copies[copy_id].freed_in if instance.place else 0))
 
 
 def released(turn: Turn, work: Work, event: InstanceReleased) -> None:

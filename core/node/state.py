@@ -203,6 +203,8 @@ class Copy:
     """A late writer can't be ruled out: slots go to quarantine."""
     wanted: bool = False
     """A Free was ordered: `Freed` is owed."""
+    freed_in: int = 0
+    """The term of the last `FreeObject`."""
 
 
 @define

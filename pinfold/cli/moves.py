@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import sys
 import time
-from typing import Any
+from collections.abc import Callable
 
 import click
 
@@ -17,6 +18,7 @@ from .shared import COPY, DURATION, GROUP, Given, pass_given, shared
 
 WAIT = click.option("--wait/--no-wait", default=True, show_default=True, help="Wait for completion, up to --timeout.")
 EPOCH = click.option("--expected-epoch", default=0, help="Refuse if the group has changed since this epoch.")
+PROGRESS_MS = 10_000
 LOOK_MS = 100
 """How often a replica is looked for: its end is no event that one could wait for."""
 
@@ -53,6 +55,8 @@ def move(
             outcome = _settled(caller, accepted)
     document = {"move": accepted.move, "group": group, "target": target, "outcome": outcome}
     given.data(document, lambda: [str(accepted.move)])
+    if wait and outcome == "moving":
+        given.say_aside(f"timed out waiting for the copy to {target}; the migration continues")
     if outcome not in ("done", "moving"):
         raise refused("Cancelled", f"the move to {target} was aborted: {outcome}; see the node logs")
 
@@ -74,7 +78,7 @@ def _settled(caller: Caller, accepted: answers.MoveAccepted) -> str:
 
 @click.command()
 @click.argument("group", required=False, type=GROUP)
-@click.option("--tenant", default="", help="Purge all groups of this tenant, however long that takes.")
+@click.option("--tenant", default="", help="Purge all groups of this tenant. Only an explicit timeout limits the wait.")
 @click.option("--model", default="", help="With --tenant: purge only this model.")
 @click.option("--revision", help="With --tenant: purge only this model revision. NAME also matches NAME#VARIANT.")
 @click.option("--defer", is_flag=True, help="If the group is held or being written, refuse new holds and evict it afterwards.")
@@ -100,18 +104,38 @@ def evict(
         if wait:
             awaited: answers.Awaited = caller.ask(commands.Await(caller.config.client, "", "gone", group))
             outcome = "gone" if awaited.outcome == "gone" else outcome
+    if wait and outcome != "gone":
+        given.say_aside("timed out waiting for holds and writes to end, and for nodes to free the group; the eviction continues")
     given.data({"group": group, "outcome": outcome, "epoch": accepted.epoch}, lambda: [f"{group.hex()} {outcome}"])
 
 
+def _until_done(given: Given, caller: Caller, query: commands.Await, progress: Callable[[answers.Awaited], str]) -> str:
+    """Wait for a purge or drain and print its `progress`. A timeout applies if one was set, by flag, variable or file."""
+    step = min(caller.config.timeout_ms, PROGRESS_MS)
+    until = clock_ms() + caller.config.timeout_ms if "client.timeout" in given.config.given else sys.maxsize
+    while True:
+        try:
+            awaited: answers.Awaited = caller.ask(query, step)
+            if awaited.outcome != "timeout":
+                return awaited.outcome
+            sentence = progress(awaited)
+        except CallFailed as failed:
+            if failed.refusal.reason != "DeadlineReached" or until == sys.maxsize or clock_ms() >= until:
+                raise
+            sentence = "waiting for the directory"
+        if (left := until - clock_ms()) < PROGRESS_MS // 10:
+            raise refused("NodeNotReady", sentence)
+        given.say_aside(sentence)
+        step = min(step, left)
+
+
 def _purge(given: Given, tenant: str, model: str, revision: str, wait: bool) -> None:
-    """Waits for the last byte, and not only for as long as --timeout."""
     outcome = "evicting"
     with Caller(given) as caller:
         accepted: answers.PurgeAccepted = caller.do(commands.Purge(tenant, model, revision))
         query = commands.Await(caller.config.client, "", "purged", node=NodeName(accepted.purge))
-        while wait and outcome != "purged":
-            awaited: answers.Awaited = caller.ask(query)
-            outcome = awaited.outcome
+        if wait:
+            outcome = _until_done(given, caller, query, lambda last: f"the purge continues and waits for {last.waiting_for}")
     document = {"tenant": tenant, "model": model, "revision": revision, "outcome": outcome}
     given.data(document, lambda: [f"{tenant} {model}{revision and '@'}{revision} {outcome}"])
 
@@ -139,6 +163,8 @@ def replicate(given: Given, group: GroupId, target: str | None, dropped: CopyId 
         accepted: answers.ReplicaAccepted = caller.do(commands.Replicate(group, NodeName(target or ""), deadline))
         outcome = _made(caller, group, accepted.copy) if wait else "copying"
     given.data({"copy": accepted.copy, "group": group, "target": target, "outcome": outcome}, lambda: [str(accepted.copy)])
+    if wait and outcome == "copying":
+        given.say_aside(f"timed out waiting for the copy to {target}; the replication continues")
     if outcome == "failed":
         raise refused("TierFailed", f"replication to {target} was aborted")
 
@@ -179,17 +205,13 @@ def drain(given: Given, node: str, off: bool, wait: bool) -> None:
     outcome = "used again" if off else "draining"
     with Caller(given) as caller:
         accepted = _drain(caller, commands.Drain(name, not off), clock_ms() + caller.config.timeout_ms if off and wait else 0)
-        query: Any = commands.Await(caller.config.client, "", "drained", node=name)
-        while wait and not off and outcome != "drained":
-            awaited: answers.Awaited = caller.ask(query)
-            outcome = awaited.outcome
-            if outcome == "timeout":
-                report: answers.StatusReport = caller.ask(commands.Status(caller.config.client, ""))
-                copies = sum(line.copies for line in report.nodes if line.node == name)
-                left = f"{name} is still draining: {copies} copies are left"
-                if given.config.origins["client.timeout"] == "--timeout":
-                    raise refused("NodeNotReady", left)
-                given.say_aside(left)
+
+        def progress(_last: answers.Awaited) -> str:
+            report: answers.StatusReport = caller.ask(commands.Status(caller.config.client, ""))
+            return f"{name} is still draining: {sum(line.copies for line in report.nodes if line.node == name)} copies are left"
+
+        if wait and not off:
+            outcome = _until_done(given, caller, commands.Await(caller.config.client, "", "drained", node=name), progress)
     document = {"node": name, "outcome": outcome, "copies": accepted.copies}
     given.data(document, lambda: [f"{name} {outcome}, {accepted.copies} copies at the start"])
 
@@ -201,8 +223,10 @@ def _drain(caller: Caller, body: commands.Drain, until: int) -> answers.DrainAcc
             accepted: answers.DrainAccepted = caller.do(body)
             return accepted
         except CallFailed as failed:
-            if failed.refusal.reason != "UnknownNode" or clock_ms() >= until:
+            if failed.refusal.reason != "UnknownNode" or not until:
                 raise
+            if clock_ms() >= until:
+                raise refused("UnknownNode", f"timed out waiting for {body.node} to register; check its node.advertise") from None
             time.sleep(LOOK_MS / 1_000)
 
 

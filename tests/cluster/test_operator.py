@@ -10,10 +10,13 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import pinfold
+from pinfold.backends import fence
 from pinfold.backends.base import StoreCopied
 from pinfold.backends.lmdb import LmdbStore
+from pinfold.backends.tier import TierIo
 from pinfold.core.directory import Directory, restoring
 from pinfold.core.directory.state import FORMAT, RECORD_TYPES
+from pinfold.processes.cluster import LocalCluster
 from pinfold.settings.keys import make_key, read_list
 from pinfold.testing import ChaosCluster, ClusterOptions
 from tests.running import FAST, PINFOLD, in_process, small, until
@@ -155,3 +158,35 @@ def test_concurrent_key_commands_lose_no_change(tmp_path):
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(lambda role: make_key(tmp_path, role), roles))
     assert set(read_list(tmp_path / "allowed").values()) == roles
+
+
+@pytest.mark.processes
+def test_a_late_free_spares_an_adopted_object(capfd):
+    values = {"node.dram": "8MiB", "node.ssd": "0", "directory.store": "memory", "directory.grace": "0"}
+    with LocalCluster(ClusterOptions(nodes=("n1", "n2"), values=values)) as cluster:
+        with pinfold.connect(cluster.endpoint) as cache:
+            cache.put_cache(key(0), [b"kv"], node="n2")
+            cache.move_cache(key(0), "shared")
+            until(lambda: [copy.node for copy in cache.describe(key(0)).copies] == ["shared"], "only the store has it")
+            cluster.pause("n1")
+            cache.evict_cache(key(0))
+        cluster.kill("directory")
+        cluster.restart("directory")
+        with pinfold.connect(cluster.endpoint) as cache:
+            until(lambda: cache.status().groups, "the object is adopted")
+            purge = ("--endpoints", cluster.endpoint, "evict", "--tenant", "other", "--timeout", "1s")
+            assert "waits for an inventory from n1" in in_process(capfd)(*purge, code=1).err
+            cluster.resume("n1")
+            cluster.wait_ready()
+            assert bytes(cache.get_cache(key(0)).data[0]) == b"kv"
+            cache.evict_cache(key(0), wait=True)
+            until(lambda: not list(cluster.data.glob("stores/shared/c*")), "the current term can delete it")
+
+
+def test_a_deletion_in_progress_delays_the_fence(tmp_path):
+    (tmp_path / "mark").touch()
+    with fence.held(tmp_path, 0), pytest.raises(TierIo):
+        fence.advance(tmp_path, 0, 5)
+    fence.advance(tmp_path, 0, 5)
+    with pytest.raises(TierIo, match="term 5 has fenced"):
+        fence.advance(tmp_path, 0, 4)

@@ -254,3 +254,16 @@ def test_a_purge_of_a_revision_closes_and_evicts_only_that_revision():
     assert world.refused(c.Create(spec_of("C")), "Leaving").check == "purged"
     world.advance(1_000)
     assert world.is_in("A", State.EVICTING)
+
+
+@pytest.mark.parametrize("is_empty", [True, False])
+def test_a_purge_waits_for_a_stopped_node_unless_it_was_drained_empty(is_empty):
+    world = World()
+    if not is_empty:
+        world.do(c.Unpin(world.create("A", N2).hold))  # its record is dropped with the node's lease
+    world.do(c.Drain(N2))
+    world.lapse(N2)
+    name = purge(world)
+    world.advance(4_000)
+    answer = world.ask(c.Await(CLIENT, "w", "purged", node=NodeName(name)))
+    assert (answer.outcome, answer.waiting_for) == (("purged", "") if is_empty else ("timeout", "an inventory from n2"))
