@@ -12,6 +12,7 @@ An event is a fixed sentence and never has values in it; values are fields, so t
 from __future__ import annotations
 
 import json
+import re
 import sys
 import time
 from collections.abc import Iterable
@@ -37,6 +38,13 @@ SPARSE_S: Final = 60.0
 
 TEXT_MAX: Final = 512
 """Characters of one value; what comes from a peer must not fill a disk."""
+
+_UNSAFE: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
+
+
+def printable(line: str) -> str:
+    """Escape line breaks, terminal controls, bidirectional overrides and surrogates. A line of JSON keeps its value."""
+    return _UNSAFE.sub(lambda found: json.dumps(found[0])[1:-1], line)
 
 
 def plain(value: Any) -> Any:
@@ -112,7 +120,7 @@ class Log:
             shown = " ".join(f"{name}={_human(value)}" for name, value in ordered.items())
             line = f"{stamp} {level:7} {self.process}: {event}" + (f"  {shown}" if shown else "")
         with suppress(OSError, ValueError):
-            self.stream.write(line + "\n")
+            self.stream.write(printable(line) + "\n")
             self.stream.flush()
 
 

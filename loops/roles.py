@@ -38,6 +38,8 @@ NOT_THERE: Final = Refusal("StaleCopy", check="copy_known")
 
 def check_role(role: str) -> str:
     """The role, if it is one. Raises ValueError."""
+    kind, colon, name = role.partition(":")
+    role = kind.strip().lower() + colon + name.strip()
     if ROLE.fullmatch(role) is None:
         raise ValueError(
             f"invalid role {role!r}: use directory, node:NAME, client:TENANT or admin (names: letters, digits, - _ .)"

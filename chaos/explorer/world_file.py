@@ -219,7 +219,7 @@ def load_world(name: str, folder: Path | None = None) -> WorldFile:
         hint = f"did you mean {near[0]!r}?" if near else f"{where} has {len(known)} others"
         raise WorldFileError(f"unknown world {name!r}; {hint}")
     try:
-        text = path.read_text(encoding="utf-8")
+        text = path.read_text(encoding="utf-8-sig")
     except OSError as error:
         raise WorldFileError(f"world {name} can't be read: {path}: {error.strerror}") from None
     except UnicodeDecodeError:

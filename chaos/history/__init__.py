@@ -122,7 +122,7 @@ def _document(op: Op) -> dict[str, Any]:
 def load(path: Path) -> History:
     """A history from its file. Raises `BadHistory`."""
     try:
-        with path.open(encoding="utf-8") as file:
+        with path.open(encoding="utf-8-sig") as file:
             return parse(file, str(path))
     except (OSError, UnicodeDecodeError) as error:
         raise BadHistory(f"cannot read the history {path}: {error}") from None

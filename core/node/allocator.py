@@ -54,8 +54,10 @@ def page_slots(capacity: int) -> int:
 
 
 def new_slots(capacity: int) -> Slots:
-    """All of `capacity` slots free."""
-    return Slots(capacity, pages_of([(0, capacity)] if capacity else [], capacity))
+    """All of `capacity` slots free. Untouched pages share one integer; otherwise a petabyte would need 30 GB of bits."""
+    size = page_slots(capacity)
+    whole, rest = divmod(capacity, size)
+    return Slots(capacity, ((1 << size) - 1,) * whole + (((1 << rest) - 1,) if rest else ()))
 
 
 def count_of(runs: Iterable[tuple[int, int]]) -> int:

@@ -9,6 +9,7 @@ import os
 import sys
 import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from importlib import import_module
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
@@ -25,6 +26,7 @@ from ..core.effects import META
 from ..core.errors import WorldError
 from ..settings import Settings
 from ..settings.keys import client_key
+from ..settings.memory import why_too_large
 from ..settings.sources import Config, ConfigError
 from ..settings.units import about_size, show_size
 from ..transport.envelope import VERSION as PROTOCOL
@@ -105,7 +107,7 @@ def _clock() -> Finding:
     if not 9 <= passed_ms <= 2_000:
         return Finding("clock", FAIL, f"a 10 ms sleep took {passed_ms:.1f} ms on the monotonic clock; leases would be unreliable")
     if time.gmtime().tm_year < 2024:
-        return Finding("clock", WARN, f"the date is {time.strftime('%Y-%m-%d', time.gmtime())}; this affects only logs")
+        return Finding("clock", WARN, f"the date is {time.strftime('%Y-%m-%d', time.gmtime())}; new IDs derive from it")
     return Finding("clock", OK, f"monotonic; a 10 ms sleep took {passed_ms:.1f} ms")
 
 
@@ -158,7 +160,7 @@ def _backup(settings: Settings, where: Path) -> Finding:
     from ..backends.lmdb_place import DATA_NAME
     from .backups import open_store
 
-    copies = [where, *where.iterdir()] if where.is_dir() else []
+    copies = [where, *where.iterdir(), *settings.directory.data.glob("before-*")] if where.is_dir() else []
     files = [copy / DATA_NAME for copy in copies if copy.absolute() != settings.directory.data.absolute()]
     files = sorted([file for file in files if file.is_file()], key=lambda file: file.stat().st_mtime)
     if not files:
@@ -192,6 +194,8 @@ def _shared_stores(settings: Settings) -> list[Finding]:
 
 
 def _memory(settings: Settings) -> Finding:
+    if why := why_too_large(settings.node.dram_bytes):
+        return Finding("memory", FAIL, why)
     try:
         lines = Path("/proc/meminfo").read_text(encoding="ascii").splitlines()
         free = next(int(line.split()[1]) * 1024 for line in lines if line.startswith("MemAvailable:"))
@@ -274,6 +278,8 @@ def doctor(given: Given, backups: Path | None) -> int:
     Prints one line per check. Exits with 1 if any check fails.
     """
     timeout_ms = 1_000
+    with suppress(ConfigError):  # reported as a finding
+        timeout_ms = given.config.given.get("client.timeout", timeout_ms)
     findings = examine(lambda: given.config, timeout_ms, backups)
     failed = sum(1 for finding in findings if finding.verdict == FAIL)
     given.data(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -40,6 +41,13 @@ def _role(_context: click.Context, parameter: click.Parameter, role: str) -> str
 ROLE = click.option(
     "--role", required=True, callback=_role, metavar="ROLE", help="directory, node:NAME, client:TENANT or admin."
 )
+
+
+class _TakesKey(click.Command):
+    """One key in 64 starts with a hyphen. A leading space keeps click from parsing it as an option."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        return super().parse_args(ctx, [f" {word}" if re.fullmatch(r"-[\w-]{42}", word) else word for word in args])
 
 
 @click.group()
@@ -91,7 +99,7 @@ def cluster(given: Given, folder: Path, nodes: tuple[str, ...]) -> None:
     given.data({"config": str(file), "key": public}, lambda: [str(file), f"the directory's key is {public}"])
 
 
-@keys.command()
+@keys.command(cls=_TakesKey)
 @click.argument("public", metavar="KEY")
 @ROLE
 @LIST
@@ -101,7 +109,7 @@ def cluster(given: Given, folder: Path, nodes: tuple[str, ...]) -> None:
 def add(given: Given, public: str, role: str) -> None:
     """Add a public key to the allowlist."""
     try:
-        raw_of(public)
+        raw_of(public := public.strip())
         if role == DIRECTORY:
             raise ValueError("a directory's key is part of its endpoint and does not belong on the allowlist")
     except ValueError as error:
@@ -110,7 +118,7 @@ def add(given: Given, public: str, role: str) -> None:
     _tell(given, {public: role})
 
 
-@keys.command()
+@keys.command(cls=_TakesKey)
 @click.argument("who", metavar="KEY|ROLE")
 @LIST
 @ETCD

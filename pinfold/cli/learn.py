@@ -12,7 +12,7 @@ from attrs import asdict
 from ..chaos import lessons
 from ..chaos.explorer.search import Outcome
 from ..chaos.lessons import LESSONS, SECONDS_MAX, STEPS_MAX, Lesson, Seen
-from .shared import Given, pass_given, shared
+from .shared import Given, pass_given, shared, split
 
 
 @click.command("learn")
@@ -38,7 +38,7 @@ def learn(given: Given, number: int | None, broken: bool, check: bool) -> int:
     standing, line = lessons.standing(lesson)
     seen = lessons.broken_apart(lesson) if broken else [lessons.explored(world) for world in lesson.worlds]
     document = _about(lesson) | {"standing": standing, "line": line, "seen": [asdict(one) for one in seen]}
-    given.data(document, lambda: [*_task(lesson, line), "", *_verdict(lesson, standing, seen, broken)])
+    given.data(document, lambda: split([*_task(lesson, line), "", *_verdict(lesson, standing, seen, broken)]))
     return int(Outcome[seen[0].outcome])
 
 

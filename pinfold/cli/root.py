@@ -51,7 +51,7 @@ class Lazy(click.Group):
         return list(HOMES)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command:
-        home = HOMES.get(cmd_name)
+        home = HOMES.get(cmd_name := cmd_name.lower())
         if home is None:
             near = get_close_matches(cmd_name, HOMES, 1)
             hint = f"; did you mean {near[0]!r}?" if near else " (see 'pinfold --help')"
@@ -81,7 +81,7 @@ class Lazy(click.Group):
             return 0
 
 
-@click.group(cls=Lazy, context_settings={"help_option_names": ["-h", "--help"]})
+@click.group(cls=Lazy, context_settings={"help_option_names": ["-h", "--help"], "token_normalize_func": str.lower})
 @click.version_option(__version__, message="%(version)s")
 @shared
 @click.pass_context

@@ -9,6 +9,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import ClassVar, Final
 
+from rich.text import Text
 from textual import work
 from textual.app import App, ComposeResult
 from textual.binding import Binding, BindingType
@@ -17,6 +18,7 @@ from textual.widgets import DataTable, Footer, Label, Sparkline
 
 from ..core.errors import PinfoldError
 from ..core.ids import SLOT_BYTES
+from ..loops.logs import printable
 from ..metrics.sight import Sight, standing_of
 from ..settings.units import about_size, about_time
 
@@ -54,11 +56,11 @@ class Top(App[None]):
         self._rates: deque[float] = deque(maxlen=REMEMBERED)
 
     def compose(self) -> ComposeResult:
-        yield Label("...", id="now")
-        yield Label("", id="trouble")
+        yield Label("...", id="now", markup=False)
+        yield Label("", id="trouble", markup=False)
         yield Sparkline([], id="rates")
         with Grid():
-            yield from (DataTable[str](id=name, show_cursor=False) for name in TABLES)
+            yield from (DataTable[Text](id=name, show_cursor=False) for name in TABLES)
         yield Footer()
 
     def on_mount(self) -> None:
@@ -82,7 +84,7 @@ class Top(App[None]):
     def tell(self, trouble: str) -> None:
         """What is wrong; "" for nothing."""
         label = self.query_one("#trouble", Label)
-        label.update(trouble)
+        label.update(printable(trouble))
         label.display = bool(trouble)
 
     def show(self, sight: Sight) -> None:
@@ -95,7 +97,7 @@ class Top(App[None]):
         slow = sight.slowest and f", bottleneck: {sight.slowest.step} at {sight.slowest.process}"
         moved = f"{sight.moves:.1f} moves/s ({about_size(sight.moved_bytes)}/s)"
         text = f"{rate}, {sight.reads:.0f} reads/s, {moved}, {sight.evictions:.1f} evictions/s, {sight.holds} holds{slow or ''}"
-        self.query_one("#now", Label).update(text)
+        self.query_one("#now", Label).update(printable(text))
         self._fill("tiers", _tiers(sight))
         worst = {each.step: each for each in sorted(sight.steps, key=lambda each: each.p99_us)}
         times = [(each, map(about_time, (each.p50_us, each.p99_us, each.p999_us))) for each in reversed(worst.values())]
@@ -106,7 +108,7 @@ class Top(App[None]):
     def _fill(self, name: str, rows: Rows) -> None:
         table = self.query_one(f"#{name}", DataTable)
         table.clear()
-        table.add_rows(rows)
+        table.add_rows([Text(printable(cell)) for cell in row] for row in rows)  # a str would be parsed as markup
 
 
 def _tiers(sight: Sight) -> Rows:

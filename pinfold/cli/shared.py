@@ -20,9 +20,9 @@ from attrs import define, field
 
 from ..core.errors import PinfoldError, Refusal
 from ..core.ids import CopyId, GroupId, HoldId
-from ..loops.logs import Log, make_log
+from ..loops.logs import Log, make_log, printable
 from ..settings import KEYS
-from ..settings.sources import NAME, Config, ConfigError, load, unknown
+from ..settings.sources import NAME, Config, ConfigError, load, name_of, unknown
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -49,6 +49,10 @@ class Given:
         """Everything taken together. Raises ConfigError."""
         if self._config is None:
             self._config = load(self.flags, os.environ, self.file, flag_names=self.names)
+            for name in ("endpoints", "timeout", "dram", "ssd"):
+                if (variable := f"PINFOLD_{name.upper()}") in os.environ:
+                    meant = (KEYS["client"].get(name) or KEYS["node"][name]).variable
+                    self.say_aside(f"pinfold: {variable} is not a setting; did you mean {meant}?")
         return self._config
 
     def log(self, process: str) -> Log:
@@ -60,15 +64,20 @@ class Given:
     def data(self, document: Any, lines: Callable[[], list[str]] | None = None) -> None:
         """One result on stdout: `document` as JSON, or as `lines` for people."""
         if self.as_json or lines is None:
-            click.echo(json.dumps(plain(document), sort_keys=False, ensure_ascii=False))
+            click.echo(printable(json.dumps(plain(document), sort_keys=False, ensure_ascii=False)))
         else:
             for line in lines():
-                click.echo(line)
+                click.echo(printable(line))
 
     def say_aside(self, sentence: str) -> None:
         """Progress, for people, on stderr."""
         if not self.as_json:
-            click.echo(sentence, err=True)
+            click.echo(printable(sentence), err=True)
+
+
+def split(paragraphs: list[str]) -> list[str]:
+    """pinfold's own multi-line text, as lines for `Given.data`, which escapes line breaks."""
+    return [line for paragraph in paragraphs for line in paragraph.split("\n")]
 
 
 def plain(value: Any) -> Any:
@@ -135,6 +144,7 @@ def _note_json(context: click.Context, _parameter: click.Parameter, value: bool)
 def _note_set(context: click.Context, _parameter: click.Parameter, values: tuple[str, ...]) -> None:
     for text in values:
         path, equals, value = text.partition("=")
+        path = name_of(path)
         section, _, name = path.partition(".")
         if not equals:
             raise click.UsageError(f"--set takes section.key=value, not {text!r}", context)
@@ -189,9 +199,10 @@ class _Parsed(_ParamType):
         if not isinstance(value, str):
             return value
         try:
-            return self._parse(value)
-        except ValueError:
-            self.fail(f"{value!r} is not a valid {self.name}; example: {self._example}", param, ctx)
+            return self._parse(value.strip().lower())
+        except ValueError as error:
+            cause = getattr(error, "cause", "")
+            self.fail(f"{value[:80]!r} is not a valid {self.name}{cause}; example: {self._example}", param, ctx)
 
 
 def _group(text: str) -> GroupId:
@@ -230,12 +241,12 @@ SIZE = _Parsed("size", size, "4KiB or 64MiB")
 
 
 def _names(_context: click.Context, parameter: click.Parameter, text: str) -> tuple[str, ...]:
-    if text.isdigit():
+    if text.strip().isdecimal():
         count = int(text)
         if not 1 <= count <= 64:
             raise click.BadParameter("the number of nodes must be between 1 and 64", param=parameter)
         return tuple(f"n{number}" for number in range(1, count + 1))
-    names = tuple(text.split(","))
+    names = tuple(name.strip() for name in text.split(","))
     if not all(NAME.fullmatch(name) for name in names) or len(set(names)) != len(names):
         raise click.BadParameter("expected a number, or unique names separated by commas", param=parameter)
     return names
@@ -252,9 +263,10 @@ NODES = click.option(
 def tell_error(given: Given | None, sentence: str, code: int, reason: str = "") -> int:
     """One sentence on stderr (an object with `--json`); gives the exit code back."""
     if given is not None and given.as_json:
-        print(json.dumps({"error": sentence, "reason": reason, "exit_code": code}, ensure_ascii=False), file=sys.stderr)
+        line = json.dumps({"error": sentence, "reason": reason, "exit_code": code}, ensure_ascii=False)
     else:
-        print(f"pinfold: {sentence}", file=sys.stderr)
+        line = f"pinfold: {sentence}"
+    print(printable(line), file=sys.stderr)
     return code
 
 

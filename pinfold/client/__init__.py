@@ -33,9 +33,9 @@ from ..core.ids import NO_COPY, CopyId, HoldId, Key, MovePolicy, NodeName, Peer,
 from ..core.requests import NodeStatus
 from ..loops.client import Answer, CallFailed, LoopWire
 from ..settings import KEYS
+from ..settings.addresses import canonical
 from ..settings.host import host_label
 from ..settings.keys import client_key
-from ..transport.base import is_endpoint
 from ..transport.keys import KeyPair, identity_of, key_of
 from . import calls, chains
 from .advice import COSTS, Advice, Costs, Worker, advise, where
@@ -76,9 +76,10 @@ def start(
     token = os.urandom(8).hex()
     addresses = [each.strip() for each in endpoints.split(",")] if isinstance(endpoints, str) else endpoints
     if make_wire is None:
-        for address in addresses:
-            if not is_endpoint(address):
-                raise ValueError(f"invalid endpoint {address!r}: expected tcp://HOST:PORT, as printed by `pinfold up`")
+        try:
+            endpoints = addresses = [canonical(part) for address in addresses for part in address.split(",")]
+        except ValueError as error:
+            raise ValueError(f"invalid endpoint: {error}; expected tcp://HOST:PORT, as printed by `pinfold up`") from None
     pair = client_key(key) if key or any(map(key_of, addresses)) else None
     identity = identity_of(token, pair)
     settings = config_of(addresses, identity, token, config)

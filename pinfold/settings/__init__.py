@@ -37,6 +37,7 @@ from .host import host_label
 from .units import parse_size_bytes
 
 MANY: Final = 2**40
+BYTES_MAX: Final = 2**60
 DAY_MS: Final = 86_400_000
 DIRECTORY: Final = directory_loop.Limits()
 NODE: Final = node_loop.Limits()
@@ -85,7 +86,8 @@ class Key:
         return f"PINFOLD_{self.section}_{self.name}".upper()
 
 
-def _key(kind: Kind, default: Any, help: str, *, low: int = 0, high: int = MANY, choices: tuple[str, ...] = ()) -> Any:
+def _key(kind: Kind, default: Any, help: str, *, low: int = 0, high: int = 0, choices: tuple[str, ...] = ()) -> Any:
+    high = high or (BYTES_MAX if kind is Kind.SIZE else MANY)
     declared = {"kind": kind, "low": low, "high": high, "choices": choices, "help": help}
     return field(default=default, metadata={"pinfold": declared})
 
@@ -137,14 +139,14 @@ class NodeSettings:
     metrics: str = _key(Kind.TEXT, "", METRICS_HELP)
     directories: tuple[str, ...] = _key(Kind.LIST, ("tcp://127.0.0.1:7400",), "directory endpoints, one per shard in shard order")
     data: Path = _key(Kind.PATH, Path("pinfold-data/node"), "folder of the SSD tier")
-    hbm_bytes: int = _key(Kind.SIZE, 0, "capacity of the HBM (GPU memory) tier; 0 disables it")
+    hbm_bytes: int = _key(Kind.SIZE, 0, "capacity of the HBM (GPU memory) tier; 0 disables it", high=2**50)
     device: str = _key(Kind.TEXT, "cuda", "torch device of the HBM tier")
-    dram_bytes: int = _key(Kind.SIZE, 2**30, "capacity of the DRAM tier; 0 disables it")
+    dram_bytes: int = _key(Kind.SIZE, 2**30, "capacity of the DRAM tier; 0 disables it", high=2**50)
     share: bool = _key(Kind.FLAG, True, "let same-host processes of the same user read the DRAM tier through shared memory")
     tenant: str = _key(
         Kind.TEXT, "", "reserve the DRAM tier for this tenant, so that its clients can use shared memory with authentication on"
     )
-    ssd_bytes: int = _key(Kind.SIZE, 8 * 2**30, "capacity of the SSD tier; 0 disables it")
+    ssd_bytes: int = _key(Kind.SIZE, 8 * 2**30, "capacity of the SSD tier; 0 disables it", high=2**51)
     group_bytes: int = _key(
         Kind.SIZE, 0, "maximum group size; also the reserve of a two-tier node. 0: a sixteenth of capacity, up to 512MiB"
     )
@@ -204,7 +206,7 @@ class StoreSettings:
     """A remote store: a directory that all nodes share."""
 
     path: Path = _key(Kind.PATH, Path(), "folder that all nodes share")
-    capacity_bytes: int = _key(Kind.SIZE, 2**30, "capacity of the shared store", low=1)
+    capacity_bytes: int = _key(Kind.SIZE, 2**30, "capacity of the shared store", low=SLOT_BYTES)
     overflow: bool = _key(Kind.FLAG, True, "full nodes spill to this store, unless directory.spill is false")
 
 
@@ -270,9 +272,11 @@ class Settings:
 
 def quotas_of(texts: tuple[str, ...], shards: int = 1) -> tuple[tuple[str, int], ...]:
     """In slots, for one of so many shards. Raises ValueError with a sentence."""
-    found = {}
+    found: dict[str, int] = {}
     for text in texts:
-        tenant, _, size = text.rpartition("=")
+        tenant, _, size = (part.strip() for part in text.rpartition("="))
+        if tenant in found:
+            raise ValueError(f"tenant {tenant!r} has two quotas")
         slots = parse_size_bytes(size) // shards // SLOT_BYTES if tenant else 0
         if not slots:
             raise ValueError(f"invalid quota {text!r}: expected TENANT=SIZE, such as chat=200GiB")

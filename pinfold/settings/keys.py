@@ -51,7 +51,7 @@ def read_key(file: Path) -> OwnKey:
         if file.stat().st_mode & 0o007:
             raise KeyFileError(f"the key {file} is world-readable: run chmod 600 {file}")
         said = tomllib.loads(read_text(file))
-        check_role(said["role"])
+        said["role"] = check_role(said["role"])
         raw_of(said["public"])
         raw_of(said["secret"])
     except OSError as error:
@@ -146,11 +146,11 @@ def read_list(file: Path) -> dict[str, str]:
         try:
             if len(words) != 2:
                 raise ValueError(f"found {len(words)} words")
-            key, role = words
+            key, role = words[0], check_role(words[1])
             if roles.get(key, role) != role:
                 raise ValueError(f"the key already has the role {roles[key]}")
             raw_of(key)
-            if check_role(role) == DIRECTORY:
+            if role == DIRECTORY:
                 raise ValueError("a directory's key is part of its endpoint and does not belong on the allowlist")
         except ValueError as error:
             raise KeyFileError(f"{file}, line {number}: {error}; expected KEY ROLE") from None

@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import difflib
 import json
+import os
 import re
 import tomllib
 from collections.abc import Iterable, Mapping
@@ -31,7 +32,10 @@ from ..core.client.state import Degradation
 from ..core.errors import PinfoldError
 from ..core.ids import SLOT_BYTES
 from . import KEYS, LIMITS, SECTIONS, STORE_KEYS, WATERMARKS, Key, Kind, Settings, StoreSettings, derive_defaults, quotas_of
-from .units import DURATION_HINT, SIZE_HINT, parse_duration_ms, parse_size_bytes, show_duration, show_size
+from .addresses import PATHS, canonical, expected
+from .addresses import PORT_MAX as PORT_MAX
+from .files import read_text
+from .units import DURATION_HINT, SIZE_HINT, Unclear, parse_duration_ms, parse_size_bytes, show_duration, show_size
 
 CONFIG_NAME: Final = "pinfold.toml"
 PREFIX: Final = "PINFOLD_"
@@ -44,6 +48,8 @@ SERVICE_LINK: Final = re.compile(r".*_(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT(_\d
 
 NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,127}")
 """Nodes and stores: they become parts of file names, flags and log lines."""
+TEXT_MAX: Final = 4_096
+FLAGS: Final = dict.fromkeys(("true", "1", "yes", "on"), True) | dict.fromkeys(("false", "0", "no", "off"), False)
 
 
 class ConfigError(PinfoldError):
@@ -109,6 +115,8 @@ def show(key: Key, value: Any) -> str:
 
 
 def _expected(key: Key) -> str:
+    if key.path in PATHS:
+        return expected(key.path)
     if key.kind is Kind.CHOICE:
         return "one of " + ", ".join(key.choices)
     return DURATION_HINT if key.kind is Kind.DURATION else SIZE_HINT if key.kind is Kind.SIZE else str(key.kind.value)
@@ -116,52 +124,52 @@ def _expected(key: Key) -> str:
 
 def _text_to_plain(key: Key, text: str) -> Any:
     """What a flag or variable says, as a file would have said it. Raises ValueError."""
+    text = text.removeprefix("\ufeff").strip()
     if key.kind is Kind.COUNT:
         return int(text.replace("_", ""))
     if key.kind is Kind.FLAG:
-        return {"true": True, "1": True, "yes": True, "false": False, "0": False, "no": False}[text.lower()]
+        return FLAGS[text.lower()]
     if key.kind is Kind.LIST:
         return [part.strip() for part in text.split(",") if part.strip()]
-    return text
+    return text if text in key.choices or not key.choices else text.lower()
 
 
 def _plain_to_value(key: Key, plain: Any) -> Any:
     """Raises ValueError, perhaps with a sentence."""
-    kind = key.kind
-    wanted: bool
-    if kind is Kind.COUNT:
-        wanted = isinstance(plain, int) and not isinstance(plain, bool)
-    elif kind is Kind.FLAG:
-        wanted = isinstance(plain, bool)
-    elif kind is Kind.LIST:
-        wanted = isinstance(plain, list) and all(isinstance(item, str) and item for item in plain)
-        wanted = wanted and bool(plain or not key.default)
-    elif kind is Kind.DURATION or kind is Kind.SIZE:
-        wanted = isinstance(plain, str) or plain == 0
-    else:
-        wanted = isinstance(plain, str)
-    if not wanted:
+    kind, plain = key.kind, _text_to_plain(key, plain) if isinstance(plain, str) else plain
+    if kind in (Kind.DURATION, Kind.SIZE) and type(plain) in (str, int, float):
+        return (parse_duration_ms if kind is Kind.DURATION else parse_size_bytes)(str(plain))
+    if type(plain) is not {Kind.COUNT: int, Kind.FLAG: bool, Kind.LIST: list}.get(kind, str):
         raise ValueError
-    if kind is Kind.DURATION:
-        return parse_duration_ms(str(plain))
-    if kind is Kind.SIZE:
-        return parse_size_bytes(str(plain))
-    if kind is Kind.PATH:
-        return Path(str(plain)).expanduser()
     if kind is Kind.LIST:
-        return (*plain,) if isinstance(plain, list) else ()
-    if kind is Kind.CHOICE and plain not in key.choices:
+        if not all(isinstance(item, str) and item for item in plain) or (key.default and not plain):
+            raise ValueError
+        return tuple([_text(key, item) for item in plain])
+    if (kind is Kind.CHOICE and plain not in key.choices) or (kind is Kind.PATH and not plain):
         raise ValueError
-    return plain
+    plain = _text(key, plain) if isinstance(plain, str) else plain
+    return Path(os.path.expanduser(plain)) if kind is Kind.PATH else plain
 
 
-def read(key: Key, plain: Any, where: str, *, text: bool) -> Any:
-    """The checked value of what `where` says for `key`; `text`: it comes from a flag or variable. Raises ConfigError."""
+def _text(key: Key, text: str) -> str:
+    limit = 255 if key.name == "host" else TEXT_MAX
+    if len(text) > limit or re.search(r"[\x00-\x1f]", text):
+        raise Unclear(text, "text", f"the limit is {limit} characters, without control characters")
+    return canonical(text, key.path) if key.path in PATHS else text
+
+
+def name_of(text: str) -> str:
+    """The name of a setting or section, typed in any case, with spaces around it or hyphens in it."""
+    return text.strip().lower().replace("-", "_")
+
+
+def read(key: Key, plain: Any, where: str, *, text: bool = True) -> Any:
+    """The checked value of what `where` says for `key`, as text or as a TOML value. Raises ConfigError."""
     try:
-        value = _plain_to_value(key, _text_to_plain(key, plain) if text else plain)
-    except (ValueError, KeyError):
+        value = _plain_to_value(key, str(plain) if text else plain)
+    except (ValueError, KeyError) as error:
         nearest = difflib.get_close_matches(str(plain), key.choices, 1) if key.choices else []
-        hint = f"; did you mean {nearest[0]!r}?" if nearest else ""
+        hint = f"; did you mean {nearest[0]!r}?" if nearest else getattr(error, "cause", "")
         raise ConfigError(f"{where}: {key.path} must be {_expected(key)}, not {_quote(plain)}{hint}") from None
     if key.kind in (Kind.COUNT, Kind.DURATION, Kind.SIZE) and not key.low <= value <= key.high:
         limits = f"at least {show(key, key.low)}" if value < key.low else f"at most {show(key, key.high)}"
@@ -171,7 +179,7 @@ def read(key: Key, plain: Any, where: str, *, text: bool) -> Any:
 
 def _quote(plain: Any) -> str:
     if isinstance(plain, str | int | float | bool | list):
-        return json.dumps(plain, ensure_ascii=False)[:80]
+        return json.dumps(plain, ensure_ascii=False, default=str)[:80]
     return "a table" if isinstance(plain, dict) else str(plain)[:80]
 
 
@@ -195,6 +203,8 @@ class _Gathered:
         self.stores: dict[str, None] = {}
 
     def say(self, path: str, value: Any, origin: str) -> None:
+        if self.origins.get(path) == origin and self.values[path] != value:
+            raise ConfigError(f"{origin}: {path} is set twice")
         if path not in self.values:
             self.values[path] = value
             self.origins[path] = origin
@@ -204,10 +214,10 @@ class _Gathered:
             raise ConfigError(f"{origin}: invalid store name {name!r}: use letters, digits, '-', '_' and '.'")
         self.stores[name] = None
         for key_name, plain in table.items():
-            key = STORE_KEYS.get(key_name)
+            key = STORE_KEYS.get(name_of(key_name))
             if key is None:
                 raise unknown(f"{origin} [stores.{name}]", "key", key_name, STORE_KEYS)
-            self.say(f"stores.{name}.{key_name}", read(key, plain, f"{origin} [stores.{name}]", text=text), origin)
+            self.say(f"stores.{name}.{key.name}", read(key, plain, f"{origin} [stores.{name}]", text=text), origin)
 
     def store_texts(self, text: str, origin: str) -> None:
         for part in filter(None, (part.strip() for part in text.split(";"))):
@@ -215,7 +225,7 @@ class _Gathered:
             path, _, capacity = rest.partition(",")
             if not name or not path:
                 raise ConfigError(f"{origin}: a store is written as name=path or name=path,capacity, not {part!r}")
-            self.store(name, {"path": path} | ({"capacity": capacity} if capacity else {}), origin, text=True)
+            self.store(name.strip(), {"path": path} | ({"capacity": capacity} if capacity else {}), origin, text=True)
 
 
 def _take_flags(gathered: _Gathered, flags: Mapping[str, str | None], names: Mapping[str, str]) -> None:
@@ -226,17 +236,17 @@ def _take_flags(gathered: _Gathered, flags: Mapping[str, str | None], names: Map
         if path == "stores":
             gathered.store_texts(text, origin)
             continue
-        section, _, name = path.partition(".")
+        section, _, name = name_of(path).partition(".")
         key = KEYS.get(section, {}).get(name)
         if key is None:
             raise unknown(origin, "key", path, [known.path for keys in KEYS.values() for known in keys.values()])
-        gathered.say(path, read(key, text, origin, text=True), origin)
+        gathered.say(key.path, read(key, text, origin, text=True), origin)
 
 
 def _take_environment(gathered: _Gathered, environment: Mapping[str, str]) -> None:
     known = {key.variable: key for keys in KEYS.values() for key in keys.values()}
     for variable, text in sorted(environment.items()):
-        key = known.get(variable)
+        key = known.get(variable.upper())
         if key is not None:
             gathered.say(key.path, read(key, text, variable, text=True), variable)
         elif variable == STORES_VARIABLE:
@@ -249,12 +259,12 @@ def _take_environment(gathered: _Gathered, environment: Mapping[str, str]) -> No
 
 def _take_file(gathered: _Gathered, file: Path) -> None:
     try:
-        tables = tomllib.loads(file.read_text(encoding="utf-8"))
+        tables = tomllib.loads(read_text(file))
     except OSError as error:
         raise ConfigError(f"cannot read the configuration {file}: {error.strerror}") from None
-    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
-        raise ConfigError(f"{file} is not TOML: {error}") from None
-    for section, table in tables.items():
+    except ValueError as error:
+        raise ConfigError(f"{file} is not TOML: {error}; sizes, durations and addresses need straight quotes") from None
+    for section, table in [(name_of(name), table) for name, table in tables.items()]:
         if section != "stores" and section not in KEYS:
             raise unknown(str(file), "section", section, [*KEYS, "stores"])
         if not isinstance(table, dict):
@@ -265,7 +275,7 @@ def _take_file(gathered: _Gathered, file: Path) -> None:
                     raise ConfigError(f"{file}: stores.{name} must be a table, [stores.{name}], not {_quote(plain)}")
                 gathered.store(name, plain, str(file), text=False)
                 continue
-            key = KEYS[section].get(name)
+            key = KEYS[section].get(name_of(name))
             if key is None:
                 raise unknown(f"{file} [{section}]", "key", name, KEYS[section])
             gathered.say(key.path, read(key, plain, f"{file} [{section}]", text=False), str(file))
@@ -285,7 +295,7 @@ def load(
     _take_environment(gathered, environment)
     file = file or environment.get(FILE_VARIABLE)
     if file:
-        _take_file(gathered, Path(file))
+        _take_file(gathered, Path(os.path.expanduser(file)))
     values, origins = {}, {}
     for key in (key for keys in KEYS.values() for key in keys.values()):
         values[key.path] = gathered.values.get(key.path, key.default)
@@ -327,33 +337,12 @@ def _check(values: Mapping[str, Any], origins: Mapping[str, str]) -> None:
     for path in ("node.name", "directory.cluster"):
         if values[path] and not NAME.fullmatch(values[path]):
             raise ConfigError(f"{origins[path]}: {path} must be letters, digits, '-', '_' and '.', not {values[path]!r}")
-    for path in ("directory.bind", "directory.advertise", "node.bind", "node.advertise"):
-        _check_endpoint(path, values[path], origins[path], needed=path.endswith("bind"))
-    for path in ("directory.metrics", "node.metrics"):
-        page = _PAGE.fullmatch(values[path])
-        if values[path] and (page is None or int(page[2]) > PORT_MAX):
-            raise ConfigError(f"{origins[path]}: {path} must be HOST:PORT, such as 127.0.0.1:9400, not {values[path]!r}")
-    for path in ("node.directories", "node.standbys", "client.endpoints"):
-        for endpoint in values[path]:
-            _check_endpoint(path, endpoint, origins[path], needed=True)
     if not values["node.dram"] and not values["node.ssd"]:
         raise ConfigError("a node needs a tier: set node.dram or node.ssd above 0")
     for path in ("node.hbm", "node.dram", "node.ssd"):
         if 0 < values[path] < SLOT_BYTES:
             text = show(key_at(path), values[path])
             raise ConfigError(f"{origins[path]}: {path} ({text}) is below the minimum of one slot ({SLOT_BYTES} bytes)")
-
-
-PORT_MAX: Final = 65_535
-_PAGE: Final = re.compile(r"(\[[0-9a-fA-F:]+\]|[\w.-]+):(\d{1,5})")
-_ENDPOINT: Final = re.compile(r"tcp://(\[[0-9a-fA-F:]+\]|[\w.*-]+):(\d{1,5})(#[\w-]{43})?|ipc://.+")
-
-
-def _check_endpoint(path: str, endpoint: str, origin: str, *, needed: bool) -> None:
-    match = _ENDPOINT.fullmatch(endpoint)
-    fits = match is not None and (match[2] is None or int(match[2]) <= PORT_MAX) and not (path.endswith("bind") and match[3])
-    if not fits and (needed or endpoint):
-        raise ConfigError(f"{origin}: {path} must be an endpoint such as tcp://127.0.0.1:7400, not {endpoint!r}")
 
 
 def _build(values: Mapping[str, Any], stores: list[str]) -> Settings:

@@ -1,12 +1,13 @@
-"""Durations and sizes as people write them: `200ms`, `1s`, `5m`, `64MiB`, `10GB`; and back again.
+"""Durations and sizes in Kubernetes, Go and everyday spellings: `1h30m`, `5 min`, `4Gi`, `3.84TB`, `129e6`.
 
-Inside, a duration is an `int` in milliseconds and a size an `int` in bytes; a number without a unit is refused, because the
-reader of a file should not have to know which unit was meant. `0` needs none.
+A duration is an `int` of milliseconds and a size an `int` of bytes. Letter case does not matter.
 """
 
 from __future__ import annotations
 
 import re
+from collections.abc import Collection
+from fractions import Fraction
 from typing import Final
 
 DURATIONS: Final[dict[str, int]] = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
@@ -14,49 +15,71 @@ DURATIONS: Final[dict[str, int]] = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600
 
 SIZES: Final[dict[str, int]] = {
     "B": 1,
-    "kB": 10**3, "MB": 10**6, "GB": 10**9, "TB": 10**12,
-    "KiB": 2**10, "MiB": 2**20, "GiB": 2**30, "TiB": 2**40,
+    "kB": 10**3, "MB": 10**6, "GB": 10**9, "TB": 10**12, "PB": 10**15, "EB": 10**18,
+    "KiB": 2**10, "MiB": 2**20, "GiB": 2**30, "TiB": 2**40, "PiB": 2**50, "EiB": 2**60,
 }  # fmt: skip
 """Unit to bytes."""
 
 DURATION_HINT: Final = 'a duration such as "200ms", "1s" or "5m"'
 SIZE_HINT: Final = 'a size such as "4KiB", "64MiB" or "1GB"'
 
-_NUMBER: Final = re.compile(r"(\d+(?:\.\d+)?)\s*([A-Za-z]+)")
-_BY_LOWER: Final = {unit.lower(): unit for unit in SIZES}
+BARE_BYTES_MIN: Final = 10**6
+"""A number without a unit is bytes, as in Kubernetes. A smaller one is refused, because `64` probably means 64 GiB."""
+
+_TERM: Final = re.compile(r"(\d+(?:_\d+)*(?:\.\d*)?|\.\d+)(e[+-]?\d\d?)?\s*([a-zµμ]*)\s*")
+_BYTES: Final = {name: size for unit, size in SIZES.items() for name in (unit.lower(), unit.lower()[:-1])} | {"bytes": 1}
+_NAMES: Final = {"msec": "ms", "sec": "s", "second": "s", "min": "m", "minute": "m", "hr": "h", "hour": "h", "day": "d"}
+_MS: Final[dict[str, int | Fraction]] = {
+    **DURATIONS, **{name + plural: DURATIONS[unit] for name, unit in _NAMES.items() for plural in ("", "s")},
+    **dict.fromkeys(("us", "µs", "μs"), Fraction(1, 10**3)), "ns": Fraction(1, 10**6), "": 0,
+}  # fmt: skip
 
 
-def _scaled(text: str, number: str, factor: int) -> int:
-    whole, _, part = number.partition(".")
-    if len(whole) > 15 or len(part) > 9:
-        raise ValueError(f"{text!r} has too many digits")
-    scaled = int(whole + part) * factor
-    unit = int(10 ** len(part))
-    if scaled % unit:
-        raise ValueError(f"{text!r} is not a whole number of the smallest unit")
-    return scaled // unit
+class Unclear(ValueError):
+    """A value that cannot be read, and the `cause` alone for callers that word the rest themselves."""
+
+    def __init__(self, text: str, expected: str, cause: str = "") -> None:
+        self.cause = cause and f": {cause}"
+        super().__init__(f"{text[:80]!r} is not {expected}{self.cause}")
+
+
+def _terms(text: str, units: Collection[str], hint: str) -> list[tuple[Fraction, str]]:
+    plain = text.strip().lower().removeprefix("+")
+    if "," in plain:
+        raise Unclear(text, hint, "a comma is ambiguous; use a decimal point and no thousands separator")
+    if not 0 < len(plain) <= 64 or _TERM.sub("", plain):
+        raise Unclear(text, hint)
+    terms = [(Fraction(number + exponent), unit) for number, exponent, unit in _TERM.findall(plain)]
+    for _, unit in terms:
+        if unit not in units:
+            raise Unclear(text, hint, f"unknown unit {unit!r}")
+    return terms
 
 
 def parse_duration_ms(text: str) -> int:
     """Milliseconds. Raises ValueError with a sentence."""
-    if text.strip() == "0":
-        return 0
-    match = _NUMBER.fullmatch(text.strip())
-    factor = DURATIONS.get(match[2]) if match else None
-    if match is None or factor is None:
-        raise ValueError(f"{text!r} is not {DURATION_HINT}")
-    return _scaled(text, match[1], factor)
+    terms = _terms(text, _MS, DURATION_HINT)
+    if any(not unit and (number or len(terms) > 1) for number, unit in terms):
+        raise Unclear(text, DURATION_HINT, "the unit is missing")
+    if re.search(r"[\d.][eE]", text):
+        raise Unclear(text, DURATION_HINT, "a duration has no exponent")
+    ms = sum(number * _MS[unit] for number, unit in terms)
+    if ms % 1 or ms > 2**53:
+        raise Unclear(text, DURATION_HINT, "it is not a whole number of milliseconds" if ms % 1 else "it is too long")
+    return int(ms)
 
 
 def parse_size_bytes(text: str) -> int:
-    """Bytes; the case of a unit does not matter (`64mib`). Raises ValueError with a sentence."""
-    if text.strip() == "0":
-        return 0
-    match = _NUMBER.fullmatch(text.strip())
-    unit = _BY_LOWER.get(match[2].lower()) if match else None
-    if match is None or unit is None:
-        raise ValueError(f"{text!r} is not {SIZE_HINT}")
-    return _scaled(text, match[1], SIZES[unit])
+    """Bytes, rounded down. `G` and `GB` are 10^9, `Gi` and `GiB` 2^30. Raises ValueError with a sentence."""
+    (number, unit), *more = _terms(text, _BYTES, SIZE_HINT)
+    size = number * _BYTES[unit]
+    if more or size >= 2**63:
+        raise Unclear(text, SIZE_HINT, "it has more than one number" if more else "it is too large")
+    if not unit and 0 < size < BARE_BYTES_MIN:
+        raise Unclear(text, SIZE_HINT, "the unit is missing")
+    if size % 1 and (size < 1 or _BYTES[unit] == 1):
+        raise Unclear(text, SIZE_HINT, "it is not a whole number of bytes")
+    return int(size)
 
 
 def show_duration(ms: int) -> str:
@@ -69,11 +92,11 @@ def show_duration(ms: int) -> str:
 
 def about_size(size: float) -> str:
     """For people: `34254848` is `32.7MiB`."""
-    for unit in ("B", "KiB", "MiB", "GiB"):
+    for unit in ("B", "KiB", "MiB", "GiB", "TiB"):
         if size < 1_024:
             return f"{size:.1f}{unit}".replace(".0", "")
         size /= 1_024
-    return f"{size:.1f}TiB"
+    return f"{size:.1f}PiB"
 
 
 def about_time(us: float) -> str:
@@ -87,7 +110,7 @@ def about_time(us: float) -> str:
 
 def show_size(size: int) -> str:
     """The largest binary unit that divides it: `4096` is `4KiB`, `1000` is `1000B`."""
-    for unit in ("TiB", "GiB", "MiB", "KiB"):
+    for unit in ("EiB", "PiB", "TiB", "GiB", "MiB", "KiB"):
         if size and size % SIZES[unit] == 0:
             return f"{size // SIZES[unit]}{unit}"
     return f"{size}B"

@@ -34,6 +34,12 @@ KEY = Key("t", "m", "1", Layout(), "hello", 1)
 CREATE = commands.Create(commands.Spec(group_id(KEY), KEY, (4,)))
 
 
+@pytest.fixture(autouse=True)
+def small_ids(monkeypatch):
+    """Scripted messages name incarnations in advance, so IDs must not derive from the clock."""
+    monkeypatch.setattr("pinfold.processes.directory.floor_at", lambda _now: 0)
+
+
 class FakeWire:
     """Gives what its script says, turn by turn; then a SIGTERM. Keeps what is sent."""
 

@@ -127,11 +127,11 @@ def test_variables_that_are_not_meant_for_us_are_left_alone() -> None:
         ("window = true", "client.window must be a whole number, not true"),
         ("window = 1.5", "must be a whole number, not 1.5"),
         ("window = 0", "must be at least 1, not 0"),
-        ('wait_joined = "yes"', "must be true or false"),
+        ('wait_joined = "maybe"', "must be true or false"),
         ("near = 3", "must be a string"),
         ('degradation = "recomput"', "did you mean 'recompute'?"),
-        ('endpoints = "tcp://127.0.0.1:1"', "must be a list of strings"),
-        ('endpoints = ["127.0.0.1:1"]', "must be an endpoint such as tcp://127.0.0.1:7400"),
+        ("endpoints = 7400", "must be an endpoint"),
+        ('endpoints = ["127.0.0.1"]', "must be an endpoint such as tcp://127.0.0.1:7400"),
         ('endpoints = ["tcp://127.0.0.1:99999"]', "must be an endpoint"),
         ("timeout = {}", "not a table"),
     ],
@@ -187,7 +187,7 @@ def test_a_file_that_can_not_be_read_is_one_sentence(file: Path) -> None:
     assert sentence(file=file) == f"cannot read the configuration {file}: No such file or directory"
     file.write_text("[client\n")
     assert f"{file} is not TOML" in sentence(file=file)
-    file.write_bytes(b"\xff\xfe")
+    file.write_bytes(b"\xff\xfd")
     assert f"{file} is not TOML" in sentence(file=file)
     file.write_text("client = 3\n")
     assert "client must be a table" in sentence(file=file)
@@ -237,7 +237,7 @@ def test_what_a_connection_is_told_is_checked() -> None:
         connect("tcp://nowhere:1", timeout_ms="5s")
     with pytest.raises(ValueError, match="window must be at least 1, not 0"):
         connect("tcp://nowhere:1", window=0)
-    for no_endpoint in ([], "localhost:7400"):
+    for no_endpoint in ([], "localhost"):
         with pytest.raises(ValueError, match="endpoint"):
             connect(no_endpoint)
 
@@ -247,7 +247,7 @@ def test_what_a_connection_is_told_is_checked() -> None:
     [("node.metrics", "127.0.0.1:99999"), ("directory.metrics", "9400"), ("directory.cluster", "two words")],
 )
 def test_what_would_end_a_process_later_is_refused_now(path: str, text: str) -> None:
-    assert repr(text) in sentence({path: text})
+    assert repr(text) in sentence({path: text}).replace('"', "'")
 
 
 @pytest.mark.parametrize(("is_full", "code"), [(True, 1), (False, 0)])

@@ -62,7 +62,7 @@ def on_screen(look: Callable[[], Sight], then: Callable[[Top, Pilot[Any]], Await
 
 def rows(app: Top, name: str) -> list[list[Any]]:
     table = app.query_one(f"#{name}", DataTable)
-    return [table.get_row_at(number) for number in range(table.row_count)]
+    return [list(map(str, table.get_row_at(number))) for number in range(table.row_count)]
 
 
 def test_a_sight_is_of_the_last_seconds() -> None:
@@ -97,3 +97,15 @@ def test_a_directory_that_does_not_answer_is_said_and_the_keys_work() -> None:
         assert app.return_code == 0
 
     on_screen(fail, look)
+
+
+def test_names_are_shown_as_text():
+    name = "job[/v2]\x1b"
+    sight = sight_of(StatusReport((NODE,), 2, 7, 13, 0, "s", (), trouble=name, holders=(Holder(name, 1, 1),)))
+
+    async def check(app, pilot):
+        await pilot.pause()
+        assert rows(app, "holds")[0][0] == r"job[/v2]\u001b"
+        assert app.export_screenshot().count(r"job[/v2]\u001b") == 2
+
+    on_screen(lambda: sight, check)
