@@ -178,8 +178,10 @@ def test_the_connector_builds_its_identity_from_a_real_configuration(model, shar
         transfer = KVTransferConfig(**transfer_config(endpoint, **extra or {}))
         return EngineArgs(str(model), skip_tokenizer_init=True, kv_transfer_config=transfer, **options).create_engine_config()
 
-    def name(**options):
-        return engine_identity(config(**options), {}, model="", revision="", revision_file="").name
+    def name(quantization=None, **options):
+        made = config(**options)
+        made.model_config.quantization = quantization  # as an argument, it makes vLLM 0.35 import Triton kernels
+        return engine_identity(made, {}, model="", revision="", revision_file="").name
 
     def drafted(seed):
         draft = str(make_model(tmp_path / "draft", seed))
