@@ -10,7 +10,10 @@ from __future__ import annotations
 import inspect
 import json
 import logging
+import mmap
 import re
+from contextlib import suppress
+from math import prod
 from typing import Any, Final, NamedTuple
 
 try:
@@ -49,6 +52,16 @@ class _Model(NamedTuple):
     state: str
     identity: Identity
     layers: list[tuple[Any, Any]]
+
+
+def _empty(like: Any, shape: tuple[int, ...]) -> Any:
+    """`like.new_empty(shape)`, on huge pages where possible: faulting in small pages costs more than filling them."""
+    if not like.is_cpu:
+        return like.new_empty(shape)
+    memory = mmap.mmap(-1, prod(shape) * like.element_size(), mmap.MAP_PRIVATE)
+    with suppress(OSError, AttributeError):
+        memory.madvise(mmap.MADV_HUGEPAGE)
+    return torch.frombuffer(memory, dtype=like.dtype).view(shape)
 
 
 class PrefixCache:
@@ -194,7 +207,7 @@ class PrefixCache:
         """KV tensors by layer, and views of them by chunk. Uniform layers share a tensor, so that a chunk takes one copy."""
         if len({(each.shape, each.dtype, each.device) for pair in known.layers for each in pair}) == 1:
             first = known.layers[0][0]
-            whole = first.new_empty((len(known.layers), 2, *first.shape[:2], length, first.shape[3]))
+            whole = _empty(first, (len(known.layers), 2, *first.shape[:2], length, first.shape[3]))
             return whole, whole.view(torch.uint8).split(self._chunk, dim=-2)
         layers = [[each.new_empty((*each.shape[:2], length, each.shape[3])) for each in pair] for pair in known.layers]
         return layers, self._chunks(layers)
