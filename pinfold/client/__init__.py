@@ -363,7 +363,7 @@ class Connection(Base):
 
     def get_into(self, group: Group, buffer: Any, *, near: str = "", timeout_ms: int = 0) -> GotGroup:
         """Read a group into a writable buffer or tensor, or a list with one per block. Tensors and arrays may be strided, and
-        a block may be a (K, V) pair. The result's `data` are views of the bytes in host memory, or empty for device tensors.
+        a block may be a (K, V) pair. The result's `data` are host views, or empty for strided, paired and device tensors.
 
         The data is verified on return. If the call raises, the contents are undefined. The buffer is never written after the call
         ends. Raises ValueError if it is too small or does not match the key's layout.
