@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import codecs
 import os
+import re
 import shutil
+import tomllib
 from pathlib import Path
+from typing import Any
 
 
 def read_text(file: Path) -> str:
@@ -17,6 +20,17 @@ def read_text(file: Path) -> str:
         line = raw.count(b"\n", 0, error.start) + 1
         raise ValueError(f"line {line} has an unknown encoding; save the file as UTF-8") from None
     return text.replace("\r\n", "\n").replace("\r", "\n")
+
+
+def read_toml(file: Path) -> dict[str, Any]:
+    """As `read_text`. A syntax error quotes its line in ASCII, which reveals curly quotes and non-breaking spaces."""
+    text = read_text(file)
+    try:
+        return tomllib.loads(text)
+    except tomllib.TOMLDecodeError as error:
+        number = re.search(r"at line (\d+)", str(error))
+        line = text.split("\n")[int(number[1]) - 1 if number else -1]
+        raise ValueError(f'{error} in {line[:80]!a}; expected [section] or name = "value"') from None
 
 
 def copy_owner(source: Path, target: Path) -> None:

@@ -21,7 +21,6 @@ import difflib
 import json
 import os
 import re
-import tomllib
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final
@@ -34,7 +33,7 @@ from ..core.ids import SLOT_BYTES
 from . import KEYS, LIMITS, SECTIONS, STORE_KEYS, WATERMARKS, Key, Kind, Settings, StoreSettings, derive_defaults, quotas_of
 from .addresses import PATHS, canonical, expected
 from .addresses import PORT_MAX as PORT_MAX
-from .files import read_text
+from .files import read_toml
 from .units import DURATION_HINT, SIZE_HINT, Unclear, parse_duration_ms, parse_size_bytes, show_duration, show_size
 
 CONFIG_NAME: Final = "pinfold.toml"
@@ -259,11 +258,11 @@ def _take_environment(gathered: _Gathered, environment: Mapping[str, str]) -> No
 
 def _take_file(gathered: _Gathered, file: Path) -> None:
     try:
-        tables = tomllib.loads(read_text(file))
+        tables = read_toml(file)
     except OSError as error:
         raise ConfigError(f"cannot read the configuration {file}: {error.strerror}") from None
     except ValueError as error:
-        raise ConfigError(f"{file} is not TOML: {error}; sizes, durations and addresses need straight quotes") from None
+        raise ConfigError(f"{file} is not TOML: {error}") from None
     for section, table in [(name_of(name), table) for name, table in tables.items()]:
         if section != "stores" and section not in KEYS:
             raise unknown(str(file), "section", section, [*KEYS, "stores"])

@@ -65,6 +65,12 @@ def test_a_file_saved_on_windows(tmp_path, encoding):
     assert load(file=file).settings.directory_config().quotas == (("é", 128),)
 
 
+def test_a_syntax_error_shows_invisible_characters(tmp_path):
+    (file := tmp_path / "a.toml").write_text('[node]\ndram =\xa0"1G"\n')
+    with pytest.raises(ConfigError, match=r"dram =\\xa0"):
+        load(file=file)
+
+
 def test_the_directory_accepts_the_largest_node():
     assert is_count(load({"node.ssd": "2Pi", "node.dram": "1Pi", "node.hbm": "1Pi"}).settings.node_config("").capacity)
     assert len(set(map(id, new_slots(2**30).free))) == 1, "untouched pages take no memory"

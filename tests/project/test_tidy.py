@@ -55,6 +55,7 @@ HEAVY: dict[str, set[str]] = {
     "prometheus_client": {"pinfold"},
     "pytest": {"pinfold"},
     "sglang": {"pinfold"},
+    "rich": {"pinfold"},
     "textual": {"pinfold"},
     "torch": {"backends", "pinfold"},  # there with SGLang, which brings it
     "transformers": {"pinfold"},
