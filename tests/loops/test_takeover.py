@@ -8,7 +8,7 @@ import pytest
 
 from pinfold.backends.base import StoreFenced
 from pinfold.backends.memory import Fault, MemoryStore
-from pinfold.chaos.simulator import plan
+from pinfold.chaos.simulator.shape import Shape
 from pinfold.chaos.simulator.trace import Trace
 from pinfold.chaos.simulator.world import World
 from pinfold.core.answers import SessionOpened
@@ -100,7 +100,7 @@ def test_no_interleaving_loses_a_commit_repeats_an_id_or_reinstates_a_deposed_le
 
 
 def test_a_simulated_predecessor_cannot_commit_during_the_takeover():
-    world = World(plan(5, steps=1, profile="calm").shape, print, Trace())
+    world = World(Shape(seed=5), print, Trace(()))
     world.start_directory()
     world.depose()
     assert world.directory.state.meta.term == 2
