@@ -151,6 +151,13 @@ class FilledCluster(ChaosCluster):
         first = share * list(self.nodes).index(member.name)
         return [sys.executable, "-c", f"from benchmarks.failover import filled_node; filled_node({first}, {share})"]
 
+    def wait_ready(self, names=(), timeout_ms=0):
+        def is_ready():
+            time.sleep(0.5)  # frequent polling would compete with the directory
+            return all(line.ready for line in self.status(PATIENCE_MS).nodes)
+
+        self.wait_until(is_ready, self.options.start_ms)
+
     def _spawn(self, member):
         if member.name == "directory" and not member.starts:
             command("--config", self.config_file, "restore", "--from-nodes", "--cluster", "bench").check_returncode()

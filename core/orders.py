@@ -81,8 +81,8 @@ class Identify:
     """Send an inventory with the specs of these copies, which the directory has no record of."""
 
     copies: tuple[CopyId, ...]
-    onward: bool = added(False)
-    """Also of all copies with higher IDs."""
+    page: bool = added(False)
+    """List no other copies."""
 
 
 Instruction = Reserve | Fetch | Spill | Free | FreeObject | Scan | Identify

@@ -134,6 +134,8 @@ class Inventory:
     part: int
     parts: int
     entries: tuple[InventoryEntry, ...]
+    page: bool = added(False)
+    """Only the copies that an `Identify` listed. It says nothing about others."""
 
 
 # ---- facts ---------------------------------------------------------------------------------------------------

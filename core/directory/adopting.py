@@ -21,8 +21,8 @@ from .state import is_awaited as is_awaited
 from .table import READABLE, On
 from .turn import Turn
 
-ASKED_MAX: Final = 16_384
-"""Copies that one question lists. Each answer is a whole inventory, so the others are requested as a range."""
+ASKED_MAX: Final = 1_024
+"""Copies that one question lists. More are asked about in pages, so that no step of the node outlasts its lease."""
 
 NEVER: Final = Link()
 
@@ -36,20 +36,28 @@ def last_change(state: DirectoryState, node: NodeName) -> int:
 
 def ask(turn: Turn, node: NodeName, copies: list[CopyId]) -> None:
     """Ask a node what these copies are. Its answer is an inventory from after this order, so it has taken or lost all before."""
+    ask_next(turn, node, tuple([tuple(copies[start : start + ASKED_MAX]) for start in range(0, len(copies), ASKED_MAX)]))
+
+
+def ask_next(turn: Turn, node: NodeName, pages: tuple[tuple[CopyId, ...], ...]) -> None:
+    """Ask about the first page. Only the last one is answered with a whole inventory."""
     state = turn.state
     before = last_change(state, node)
-    number = turn.order(node, orders.Identify(tuple(copies[:ASKED_MAX]), len(copies) > ASKED_MAX), NO_COPY)
-    state.links[node] = evolve(state.links.get(node, NEVER), asked=(before, number))
+    number = turn.order(node, orders.Identify(pages[0], page=len(pages) > 1), NO_COPY)
+    state.links[node] = evolve(state.links.get(node, NEVER), asked=(before, number), pages=pages[1:])
 
 
-def take_part(turn: Turn, place: NodeName, entries: Iterable[InventoryEntry]) -> None:
+def take_part(turn: Turn, place: NodeName, entries: Iterable[InventoryEntry]) -> list[InventoryEntry]:
     """Adopt what a part of an inventory tells before the others have come, so that no step has to take in all that a node has.
-    What is not adopted is left to `take`."""
+    Returns the entries that could not be adopted."""
     state = turn.state
     last = state.restored[OWN]
+    refused = []
     for entry in entries:
         if entry.spec is not None and entry.condition is Condition.VERIFIED and entry.copy.revision <= last.revision:
-            _adopt(turn, place, False, entry)
+            if not _adopt(turn, place, False, entry) and entry.copy not in state.group_of:
+                refused.append(entry)
+    return refused
 
 
 def take(

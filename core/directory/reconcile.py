@@ -163,6 +163,9 @@ def inventory(turn: Turn, event: Inventory) -> None:
     if not 1 <= event.parts <= turn.config.inventory_parts_max or not 0 <= event.part < event.parts:
         turn.count("bad_inventories")
         return
+    if event.page:
+        _take_page(turn, node, event)
+        return
     arriving = state.arriving.get(node.name)
     stamp = (event.incarnation, event.term, event.number, event.snapshot)
     if arriving is None or (arriving.incarnation, arriving.term, arriving.number, arriving.snapshot) != stamp:
@@ -183,6 +186,16 @@ def inventory(turn: Turn, event: Inventory) -> None:
     state.comparing[node.name] = Comparison(event.term, event.number, current, pieces)
     state.links[node.name] = evolve(state.links.get(node.name) or Link(), strange=False)
     compare_some(turn, node.name)
+
+
+def _take_page(turn: Turn, node: Node, event: Inventory) -> None:
+    """Adopt or free the copies of the page that was asked for last. After a lost page, the next inventory starts again."""
+    link = turn.state.links.get(node.name) or Link()
+    if link.pages and (event.term, event.number) == (turn.state.meta.term, link.asked[1]):
+        if adopting.is_awaited(turn.state, node.name) and _is_current(turn, node, event.term, event.number):
+            for entry in adopting.take_part(turn, node.name, event.entries):
+                _unknown(turn, node, entry.copy, entry)
+        adopting.ask_next(turn, node.name, link.pages)
 
 
 def compare_some(turn: Turn, name: NodeName) -> None:

@@ -286,6 +286,8 @@ class Link:
     strange: bool = False
     """Its last whole inventory had copies that are in no record, and are to be freed."""
     symptoms: tuple[Symptom, ...] = ()
+    pages: tuple[tuple[CopyId, ...], ...] = ()
+    """Unknown copies that the node has yet to be asked about."""
 
 
 @define

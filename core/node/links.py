@@ -220,11 +220,14 @@ def _tell_inventory(turn: Turn, link: Link) -> None:
 
 def take_identify(turn: Turn, order: Order, body: Identify) -> None:
     """Say it with an inventory that was made after this order."""
-    turn.inventories[order.shard] = None
     turn.unknown = frozenset(body.copies)
-    if body.onward:
-        last = max(body.copies, default=NO_COPY)
-        turn.unknown |= {copy for copy in turn.state.copies if copy > last}
+    if body.page:
+        state, config = turn.state, turn.config
+        link = state.links[order.shard] = evolve(state.links[order.shard], inventory_at=turn.now + config.inventory_ms)
+        entries = _described(turn, [_entry(config, state.copies[copy]) for copy in body.copies if copy in state.copies])
+        turn.send(link.peer, Inventory(config.name, link.incarnation, link.term, link.number, 0, 0, 1, entries, page=True))
+    else:
+        turn.inventories[order.shard] = None
 
 
 def _described(turn: Turn, entries: list[InventoryEntry]) -> tuple[InventoryEntry, ...]:

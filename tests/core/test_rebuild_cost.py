@@ -2,6 +2,8 @@
 
 from collections import deque
 
+import pytest
+
 from pinfold.core.commands import Spec
 from pinfold.core.directory import Directory, adopting
 from pinfold.core.directory.state import DirectoryConfig
@@ -14,20 +16,23 @@ from pinfold.core.orders import HeartbeatSeen
 COPIES = 1_000
 
 
-def test_each_copy_is_listed_twice_and_one_inventory_is_in_flight(monkeypatch):
+@pytest.mark.parametrize("groups", [COPIES, 10])
+def test_each_copy_is_listed_at_most_three_times_and_one_inventory_is_in_flight(monkeypatch, groups):
     monkeypatch.setattr(adopting, "ASKED_MAX", 100)
     directory = Directory(DirectoryConfig(), Directory.blank("store"))
     directory.restore(0, 2**30)
     node = Node(NodeConfig("n1", "node", ("directory",), (TierRoom(Tier.SSD, 2 * COPIES, slab=False),)), "boot")
     for number in range(1, COPIES + 1):
-        key = Key("t", "m", "r", Layout(), str(number), 1)
+        key = Key("t", "m", "r", Layout(), str(number % groups), 1)
         node.step(InstanceFound(CopyId(0, number, 0), Spec(group_id(key), key, (4096,)), bytes(16), Tier.SSD), 0)
     machines, queue, listed = {"node": node, "directory": directory}, deque([("node", Tick())]), 0
     while queue:
         name, message = queue.popleft()
         listed += len(getattr(message, "entries", ()))
-        queue.extend((send.target, send.message) for send in machines[name].step(message, 0).send)
-    assert (len(directory.state.groups), listed) == (COPIES, 2 * COPIES)
+        sent = machines[name].step(message, 0).send
+        assert sum(entry.spec is not None for send in sent for entry in getattr(send.message, "entries", ())) <= 100
+        queue.extend((send.target, send.message) for send in sent)
+    assert (len(directory.state.groups), listed) == (groups, 3 * COPIES - 100)
 
     request = HeartbeatSeen(0, directory.state.meta.term, node.state.links[0].incarnation, True)
     assert not node.step(request, links.INVENTORY_PAUSE_MS - 1).send
