@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from ..errors import Refusal
+from ..ids import SessionId
 from . import session, steps, wire
 from .wire import Turn
 
@@ -22,5 +23,5 @@ def start_over(turn: Turn) -> None:
     for table in (state.queue, state.routes, state.left, state.breakers, state.heard, state.node_names, turn.sends, turn.news):
         table.clear()
     state.term = state.revision = 0
-    state.old_sessions = tuple(dict.fromkeys([hold.session for hold in state.lost_holds]))
+    state.old_sessions = tuple(dict.fromkeys([SessionId(hold.session) for hold in state.lost_holds]))
     turn.count("clusters_replaced")

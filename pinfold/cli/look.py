@@ -71,7 +71,7 @@ def status(given: Given, node: str, during: int) -> None:
             speed["reserve_bytes"] = {line.node: _reserve(line) * SLOT_BYTES for line in report.nodes if not line.store}
             speed["prefix_hit_rate"] = usable = prefix_hit_rate(seen)
             lines = [] if usable is None else [f"usable-prefix hit rate {usable:.1%}"]
-            speed["unhealthy"] = unhealthy = _unhealthy(report, silent)
+            speed["unhealthy"] = unhealthy = _unhealthy(report, list(silent))
             lines += [f"unhealthy: {', '.join(unhealthy)}"] if unhealthy else []
             given.data(plain(report) | speed, lambda: _status_lines(report, lines + _speed_lines(hit_rate(seen), silent, gone)))
             return

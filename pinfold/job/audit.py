@@ -74,7 +74,7 @@ def objects(folder: Path) -> tuple[list[InventoryEntry], list[Finding]]:
     try:
         report = store.scan()
         whole = {
-            found.copy: InventoryEntry(found.copy, Condition.VERIFIED, found.manifest, Tier.REMOTE_SSD, len(found.spec.sizes))
+            found.copy: InventoryEntry(found.copy, Condition.VERIFIED, found.manifest, Tier.REMOTE_SSD, found.spec.slots)
             for found in report.found
         }
         unpublished = [

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any, Final, Self
 
 from ...client import Connection, connect, zmq_wire
-from ...client.loop import LoopWire
 from ...core.answers import StatusReport
+from ...loops.client import LoopWire
 from ...loops.roles import ADMIN
 from ...metrics import Flat
 from ...processes import probe
