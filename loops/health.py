@@ -77,8 +77,11 @@ class Health:
             medium, _ = self._jobs.pop(event.job, (self._listings.pop(event.job, None), 0))
             if medium is not None:
                 self._progress[medium] = now
-            if medium and isinstance(event, events.WorkFailed) and event.reason in (Reason.NO_SPACE, Reason.FAILED):
-                self._media[medium] = "is full" if event.reason is Reason.NO_SPACE else "returns I/O errors", now
+                reason = event.reason if isinstance(event, events.WorkFailed) else None
+                if reason is Reason.NO_SPACE and (medium or ready.reply):  # a disk that is only small fails no put
+                    self._media[medium] = "is full", now
+                elif reason is Reason.FAILED and medium:
+                    self._media[medium] = "returns I/O errors", now
 
     def why_not_ready(self) -> str:
         now = self._now()

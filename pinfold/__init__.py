@@ -47,7 +47,7 @@ from .core.client.state import ClientConfig, Degradation
 from .core.commands import Spec
 from .core.errors import PinfoldError, Refusal, RefusalError, WorldError
 from .core.ids import Cause, CopyId, HoldId, HoldKind, Key, Layout, MovePolicy, Reason, Role, State, Tier
-from .core.reports import TierFill
+from .core.reports import Part, Symptom, TierFill
 from .core.requests import NodeStatus
 from .platforms import IS_LINUX
 
@@ -79,10 +79,10 @@ __all__ = [
     "ConfigError", "Connection", "ConnectionEnded", "CopyId", "CopyLine", "Costs", "Created", "Degradation", "Described", "Done",
     "DrainAccepted", "EvictAccepted", "Exists", "Explained", "GotGroup", "GroupLine", "HoldId", "HoldKind", "HoldLine", "Holder",
     "Joined", "Key", "Layout", "Listed", "LocalCache", "Located", "Missing", "MisuseError", "MoveAccepted", "MoveCancelled",
-    "MovePolicy", "NodeLine", "NodeStatus", "PinfoldError", "Pinned", "PrefixPinned", "PurgeAccepted", "PutDone", "Reason",
-    "Referred", "Refusal", "RefusalError", "Refused", "Released", "ReplicaAccepted", "ReplicaDropped", "RequestReleased", "Role",
-    "Route", "Spec", "State", "StatusReport", "StoreError", "Tier", "TierError", "TierFill", "Worker", "WorldError", "Writer",
-    "advise", "chain_keys", "connect", "connect_async", "shared_buffer",
+    "MovePolicy", "NodeLine", "NodeStatus", "Part", "PinfoldError", "Pinned", "PrefixPinned", "PurgeAccepted", "PutDone",
+    "Reason", "Referred", "Refusal", "RefusalError", "Refused", "Released", "ReplicaAccepted", "ReplicaDropped",
+    "RequestReleased", "Role", "Route", "Spec", "State", "StatusReport", "StoreError", "Symptom", "Tier", "TierError", "TierFill",
+    "Worker", "WorldError", "Writer", "advise", "chain_keys", "connect", "connect_async", "shared_buffer",
 ]  # fmt: skip
 
 __version__ = "0.1.0.dev0"

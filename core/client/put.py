@@ -238,6 +238,8 @@ def _refused(turn: Turn, record: CallRecord, news: News, refusal: Refusal) -> No
             _repeat(turn, record, record.writing, news)
         elif reason in LOST or reason == "Incomplete":
             _again(turn, record, refusal, news)
+        elif reason == "NoSpace" and len(turn.state.node_names) > 1 and record.attempt + 1 < turn.config.put_attempts:
+            _again(turn, record, refusal, news)  # this node's disk is full, and there are others
         else:
             give_up(turn, turn.update(record, unsure=record.unsure and not _settles(refusal, news)), refusal)
     elif record.step in ("pin", "seek") and reason in ("Unreadable", "UnknownGroup", "NotSealed"):

@@ -25,6 +25,7 @@ def cluster():
 
 @pytest.fixture
 def cache(cluster):
+    cluster.wait_until(lambda: all(line.ready and all(one.subject for one in line.symptoms) for line in cluster.status().nodes))
     with pinfold.connect(cluster.endpoint) as connection:
         yield connection
 
@@ -103,6 +104,13 @@ def test_full_disk(cluster, cache):
         put(cache, timeout_ms=300)
     again = [(pinfold.Key("t", "m", "1", pinfold.Layout(), "again", 1), [b"x"])]
     cluster.wait_until(lambda: not isinstance(cache.put_many(again)[0], Exception))
+
+
+def test_put_to_a_full_disk_goes_to_another_node(cluster, cache):
+    put(cache, node="n1")
+    with cluster.fill_disk("n2"):
+        assert cache.get_cache(put(cache, node="n2", tier=pinfold.Tier.SSD)).route.node == "n1"
+        cluster.wait_until(lambda: "disk is full" in [one.detail for line in cluster.status().nodes for one in line.symptoms])
 
 
 def test_any_program_can_be_partitioned_killed_and_healed(cluster):
