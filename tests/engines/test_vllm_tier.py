@@ -164,6 +164,7 @@ def test_the_scheduler_does_not_block_on_an_unreachable_cluster(engine, unreacha
 
 
 def test_the_connector_builds_its_identity_from_a_real_configuration(model, shared, tmp_path, monkeypatch):
+    import vllm.model_executor.model_loader  # noqa: F401  must see the true value of HAS_TRITON
     from vllm.config import KVTransferConfig
     from vllm.engine.arg_utils import EngineArgs
 
@@ -178,10 +179,8 @@ def test_the_connector_builds_its_identity_from_a_real_configuration(model, shar
         transfer = KVTransferConfig(**transfer_config(endpoint, **extra or {}))
         return EngineArgs(str(model), skip_tokenizer_init=True, kv_transfer_config=transfer, **options).create_engine_config()
 
-    def name(quantization=None, **options):
-        made = config(**options)
-        made.model_config.quantization = quantization  # as an argument, it makes vLLM 0.35 import Triton kernels
-        return engine_identity(made, {}, model="", revision="", revision_file="").name
+    def name(**options):
+        return engine_identity(config(**options), {}, model="", revision="", revision_file="").name
 
     def drafted(seed):
         draft = str(make_model(tmp_path / "draft", seed))

@@ -113,7 +113,7 @@ def _attention_parts(config: Any) -> dict[str, Any]:
         parts["backend"] = [config.attention_config.backend, current_platform.get_device_name()]
     if current_platform.is_cpu():  # the CPU backend packs KV for the instruction set
         parts["cpu"] = [platform.machine(), current_platform._is_amx_tile_supported()]
-    return parts | {"v2_model_runner": config.use_v2_model_runner}
+    return parts | settings_of(config, "use_v2_model_runner")
 
 
 def _draft_parts(config: Any) -> dict[str, Any] | None:
