@@ -4,8 +4,9 @@ from collections import deque
 
 import pytest
 
+from pinfold.chaos.simulator import simulate
 from pinfold.core.commands import Spec
-from pinfold.core.directory import Directory, adopting
+from pinfold.core.directory import Directory, adopting, reconcile
 from pinfold.core.directory.state import DirectoryConfig
 from pinfold.core.events import InstanceFound, Tick
 from pinfold.core.ids import CopyId, Key, Layout, Tier, group_id
@@ -37,3 +38,11 @@ def test_each_copy_is_listed_at_most_three_times_and_one_inventory_is_in_flight(
     request = HeartbeatSeen(0, directory.state.meta.term, node.state.links[0].incarnation, True)
     assert not node.step(request, links.INVENTORY_PAUSE_MS - 1).send
     assert node.step(request, links.INVENTORY_PAUSE_MS).send
+
+
+def test_paged_rebuilds_survive_simulated_crashes(monkeypatch):
+    pages, real = [], reconcile._take_page
+    monkeypatch.setattr(adopting, "ASKED_MAX", 1)
+    monkeypatch.setattr(reconcile, "_take_page", lambda *arguments: pages.append(real(*arguments)))
+    assert [simulate(seed, steps=100, profile="memory").code for seed in (5, 6, 7)] == [0, 0, 0]
+    assert pages

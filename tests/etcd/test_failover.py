@@ -5,6 +5,7 @@ import os
 import re
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -12,8 +13,8 @@ import yaml
 from click.testing import CliRunner
 
 from benchmarks.failover import BLOCK, Load, await_standby, command, fail_over, key_of
-from pinfold import connect
-from pinfold.backends.base import StoreCopied
+from pinfold import CallFailed, connect
+from pinfold.backends.base import StoreCopied, StoreFull
 from pinfold.backends.lmdb import LmdbStore
 from pinfold.backends.metadata.etcd import EtcdStore
 from pinfold.cli.root import root
@@ -25,7 +26,7 @@ from pinfold.settings import etcd
 from pinfold.settings.keys import make_key, read_key
 from pinfold.settings.sources import ConfigError, load
 from pinfold.testing import ChaosCluster
-from tests.etcd_server import NEEDS_ETCD
+from tests.etcd_server import NEEDS_ETCD, EtcdServer
 
 pytestmark = NEEDS_ETCD
 VALUES = {"node.dram": "64MiB", "node.ssd": "0", "etcd.lease": "2s"}
@@ -152,3 +153,24 @@ def test_the_deployment_files_and_generated_keys_configure_a_standby(server, tmp
         assert tuple(zip(settings.client.endpoints)) == (settings.node.directories, settings.node.standbys)
     service, directories, _ = yaml.safe_load_all((folder / "directories.yml").read_text())
     assert (service["spec"]["clusterIP"], directories["spec"]["replicas"]) == ("None", 2)
+
+
+@pytest.mark.nightly
+def test_at_the_quota_queries_continue_and_writes_resume_after_the_runbook(tmp_path):
+    with EtcdServer(tmp_path, quota=2**21) as own:
+        values = VALUES | {"etcd.endpoints": own.urls[0], "etcd.quota": "2MiB"}
+        with ChaosCluster(ClusterOptions(("n1",), values=values)) as cluster:
+            cache, filler = cluster.connect(timeout_ms=60_000), own.client()
+            cache.put_cache(key_of(1), [BLOCK], keep_pin=True)
+            with suppress(StoreFull):
+                while filler.txn([], [filler.put(b"filler", bytes(100_000))]):
+                    pass
+            with pytest.raises(CallFailed, match="etcd has reached its quota"):
+                cache.put_cache(key_of(2), [BLOCK])
+            cluster.wait_until(lambda: "near its quota" in cli(cluster, "status"))
+            own.ctl("compact", "--physical", str(filler.view(b"none").revision))
+            own.ctl("defrag")
+            own.ctl("alarm", "disarm")
+            cluster.wait_until(lambda: not cluster.status().trouble)
+            cache.put_cache(key_of(2), [BLOCK])
+            assert cache.describe(key_of(1)).holds
