@@ -58,8 +58,7 @@ def report(turn: Turn, event: Report) -> None:
 
 def heartbeat(turn: Turn, event: Heartbeat) -> None:
     """Facts that it repeats come first: they are confirmed by its answer. Most of them were heard before."""
-    rollback.check_heartbeat(turn, event)
-    if turn.state.halted:
+    if rollback.halts_on(turn, event):
         return
     node = membership.is_current(turn, event.node, event.incarnation)
     if node is not None:

@@ -44,15 +44,16 @@ def was_never_issued(state: DirectoryState, revision: int) -> bool:
     return revision > state.meta.revision or bisect_left(state.marks.get(OWN, _UNMARKED).skipped, revision) % 2 == 1
 
 
-def check_heartbeat(turn: Turn, event: Heartbeat) -> None:
+def halts_on(turn: Turn, event: Heartbeat) -> bool:
     """A node that kept running through a rollback may be ahead of this term, and would ignore its requests for an inventory."""
     state = turn.state
     node = state.nodes.get(event.node)
     if node is None or node.address != event.address or not state.marks.get(OWN, _UNMARKED).skipped:
-        return
+        return False
     is_ahead = (event.term, event.number) > (state.meta.term, state.numbers.get(node.name, 0))
     if is_ahead if event.incarnation == node.incarnation else was_never_issued(state, event.incarnation):
         halt(turn, f"{node.name} has seen order {event.number} of term {event.term} as incarnation {event.incarnation}")
+    return bool(state.halted)
 
 
 def halt(turn: Turn, evidence: str) -> None:

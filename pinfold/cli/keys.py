@@ -96,6 +96,8 @@ def cluster(given: Given, folder: Path, nodes: tuple[str, ...]) -> None:
             first, *others = addresses["client.endpoints"]
             addresses |= {"node.directories": [first], "node.standbys": others}
         write_whole(file, dump(given.config.given | addresses))
+    elif given.flags:
+        given.say_aside(f"{file} exists and was kept; edit it to change settings")
     given.data({"config": str(file), "key": public}, lambda: [str(file), f"the directory's key is {public}"])
 
 

@@ -138,7 +138,8 @@ def _plain_to_value(key: Key, plain: Any) -> Any:
     kind, plain = key.kind, _text_to_plain(key, plain) if isinstance(plain, str) else plain
     if kind in (Kind.DURATION, Kind.SIZE) and type(plain) in (str, int, float):
         return (parse_duration_ms if kind is Kind.DURATION else parse_size_bytes)(str(plain))
-    if type(plain) is not {Kind.COUNT: int, Kind.FLAG: bool, Kind.LIST: list}.get(kind, str):
+    fits = type(plain) is {Kind.COUNT: int, Kind.FLAG: bool, Kind.LIST: list}.get(kind, str)
+    if not fits:
         raise ValueError
     if kind is Kind.LIST:
         if not all(isinstance(item, str) and item for item in plain) or (key.default and not plain):
