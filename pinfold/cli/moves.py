@@ -78,7 +78,7 @@ def _settled(caller: Caller, accepted: answers.MoveAccepted) -> str:
 
 @click.command()
 @click.argument("group", required=False, type=GROUP)
-@click.option("--tenant", default="", help="Purge all groups of this tenant. Only an explicit timeout limits the wait.")
+@click.option("--tenant", default="", help="Purge all groups of this tenant. Only --timeout limits the wait.")
 @click.option("--model", default="", help="With --tenant: purge only this model.")
 @click.option("--revision", help="With --tenant: purge only this model revision. NAME also matches NAME#VARIANT.")
 @click.option("--defer", is_flag=True, help="If the group is held or being written, refuse new holds and evict it afterwards.")
@@ -110,9 +110,9 @@ def evict(
 
 
 def _until_done(given: Given, caller: Caller, query: commands.Await, progress: Callable[[answers.Awaited], str]) -> str:
-    """Wait for a purge or drain and print its `progress`. A timeout applies if one was set, by flag, variable or file."""
+    """Wait for a purge or drain and print its `progress`. Only --timeout limits the wait; the setting limits each call."""
     step = min(caller.config.timeout_ms, PROGRESS_MS)
-    until = clock_ms() + caller.config.timeout_ms if "client.timeout" in given.config.given else sys.maxsize
+    until = clock_ms() + caller.config.timeout_ms if given.config.origins["client.timeout"] == "--timeout" else sys.maxsize
     while True:
         try:
             awaited: answers.Awaited = caller.ask(query, step)
