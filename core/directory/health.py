@@ -8,7 +8,8 @@ from ..ids import NodeName
 from ..reports import Part, Symptom
 from .state import DirectoryState
 
-OF_THE_NODE: Final = (Part.INBOUND, Part.LATENCY, Part.DISK)
+OF_THE_NODE: Final = (Part.INBOUND, Part.DISK, Part.LATENCY)
+"""Most severe first."""
 
 
 def has(state: DirectoryState, node: NodeName, *parts: Part, subject: str = "") -> bool:
@@ -17,10 +18,14 @@ def has(state: DirectoryState, node: NodeName, *parts: Part, subject: str = "") 
 
 
 def is_avoided(state: DirectoryState, node: NodeName) -> bool:
-    """Whether new copies should go elsewhere: this node is sick, and a healthy one takes them."""
-    return has(state, node, *OF_THE_NODE) and any(
-        link.ready and not state.nodes[name].draining and not has(state, name, *OF_THE_NODE) for name, link in state.links.items()
-    )
+    """Whether new copies should go elsewhere. Unless the node is unreachable, half of the nodes must be healthier: under a
+    general overload, avoiding the busy ones would only overload the rest."""
+    others = [name for name, link in state.links.items() if link.ready and not state.nodes[name].draining]
+    for rank, part in enumerate(OF_THE_NODE, 1):
+        if has(state, node, part):
+            healthier = sum([not has(state, name, *OF_THE_NODE[:rank]) for name in others])
+            return healthier > 0 and (part is Part.INBOUND or 2 * healthier >= len(others))
+    return False
 
 
 def store_fails(state: DirectoryState, node: NodeName, store: NodeName) -> bool:

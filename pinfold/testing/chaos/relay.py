@@ -15,7 +15,7 @@ from typing import Final
 from .rules import POLL_S, Rules
 
 HOST: Final = "127.0.0.1"
-CHUNK_BYTES: Final = 256 << 10
+CHUNK_BYTES: Final = 128 << 10
 CHUNKS_MAX: Final = 64
 """Chunks in flight in one direction of a connection. Beyond that, the sender feels backpressure."""
 REFUSAL_S: Final = 0.1
@@ -93,9 +93,10 @@ class Relay:
                     tasks.create_task(self._write(writer, chunks, (source, target), path))
 
     async def _read(self, end: socket.socket, chunks: asyncio.Queue[tuple[float, bytes]]) -> None:
+        buffer = memoryview(bytearray(CHUNK_BYTES))  # a new one for each read would fragment the heap
         with suppress(OSError):
-            while data := await self._loop.sock_recv(end, CHUNK_BYTES):
-                await chunks.put((time.monotonic(), data))
+            while count := await self._loop.sock_recv_into(end, buffer):
+                await chunks.put((time.monotonic(), bytes(buffer[:count])))
         await chunks.put((time.monotonic(), b""))
 
     async def _write(

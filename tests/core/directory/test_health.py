@@ -22,6 +22,14 @@ def test_sick_node_is_avoided_unless_all_are_sick(part):
     assert world.do(c.Create(spec_of("B"), N1)).node == N1
 
 
+@pytest.mark.parametrize(("part", "chosen"), [(Part.LATENCY, N1), (Part.DISK, N1), (Part.INBOUND, "n3")])
+def test_busy_majority_is_used_and_an_unreachable_one_is_not(part, chosen):
+    world = World(N1, N2, "n3")
+    report(world, N1, part)
+    report(world, N2, part)
+    assert world.do(c.Create(spec_of("A"), N1)).node == chosen
+
+
 def test_node_with_a_failing_store_evicts_and_hands_over_its_scans():
     world = World(capacity=10, stores=100, spill=True)
     report(world, N1, Part.STORE, STORE)
