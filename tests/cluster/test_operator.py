@@ -6,16 +6,25 @@ import shutil
 import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
 import pinfold
 from pinfold.backends import fence
-from pinfold.backends.base import StoreCopied
+from pinfold.backends.base import StoreCopied, StoreFull
+from pinfold.backends.filetier import published_name
 from pinfold.backends.lmdb import LmdbStore
+from pinfold.backends.remote import RemoteDirectoryStore
 from pinfold.backends.tier import TierIo
+from pinfold.backends.tierset import TierSet
 from pinfold.core.directory import Directory, restoring
-from pinfold.core.directory.state import FORMAT, RECORD_TYPES
+from pinfold.core.directory.state import FORMAT, RECORD_TYPES, DirectoryConfig
+from pinfold.core.effects import Instance, ListStore, ReleaseInstance
+from pinfold.core.ids import CopyId
+from pinfold.loops.directory import DirectoryLoop
+from pinfold.loops.logs import make_log
 from pinfold.processes.cluster import LocalCluster
 from pinfold.settings.keys import make_key, read_list
 from pinfold.testing import ChaosCluster, ClusterOptions
@@ -170,6 +179,7 @@ def test_a_late_free_spares_an_adopted_object(capfd):
             until(lambda: [copy.node for copy in cache.describe(key(0)).copies] == ["shared"], "only the store has it")
             cluster.pause("n1")
             cache.evict_cache(key(0))
+            time.sleep(0.2)  # the order reaches the socket of n1
         cluster.kill("directory")
         cluster.restart("directory")
         with pinfold.connect(cluster.endpoint) as cache:
@@ -190,3 +200,22 @@ def test_a_deletion_in_progress_delays_the_fence(tmp_path):
     fence.advance(tmp_path, 0, 5)
     with pytest.raises(TierIo, match="term 5 has fenced"):
         fence.advance(tmp_path, 0, 4)
+
+
+def test_only_earlier_terms_are_fenced(tmp_path):
+    instance = Instance(CopyId(0, 1, 0), pinfold.Tier.REMOTE_SSD, (), "shared")
+    (file := tmp_path / published_name(instance.copy)).touch()
+    steward, late = (TierSet({}, {"shared": RemoteDirectoryStore(tmp_path)}) for _ in range(2))
+    assert steward.run(ListStore(1, "shared", fence=(0, 5))).objects == (instance.copy,)
+    for term, stays in ((4, True), (5, False)):
+        late.run(ReleaseInstance(2, instance, term))
+        assert file.exists() == stays
+
+
+def test_a_term_that_cannot_be_written_leaves_nothing_to_commit(data, monkeypatch):
+    host = SimpleNamespace(clock_us=int)
+    loop = DirectoryLoop(DirectoryConfig(), host, Mock(), None, make_log("directory"))
+    with opened(data) as store:
+        monkeypatch.setattr(LmdbStore, "fence", Mock(side_effect=StoreFull("the disk is full")))
+        loop.begin(store, even_if_full=True)
+    assert (loop.why_not_ready(), loop.driver.holding) == ("the disk is full", 0)
