@@ -218,12 +218,11 @@ class EtcdStore(MetadataStore):
         """Set `key` under a guard that this write invalidates, and return the revision. A refusal is checked against the key: an
         earlier attempt may have succeeded, and etcd may apply the request that exceeds its quota."""
         etcd, value, unanswered = self.etcd, _stamped(number), self.etcd.unanswered
-        refusal: StoreError = StoreFenced(f"another directory has claimed the store {etcd.name}, superseding term {self._term}")
-        self._uncertain = True
+        self._uncertain, why_full = True, ""
         try:
             revision = etcd.txn(guard, [*more, etcd.put(key, value)])
         except StoreFull as error:
-            revision, refusal = 0, error
+            revision, why_full = 0, str(error)
         except StoreUnreachable as error:
             raise StoreUncertain(str(error)) from None
         except StoreError:
@@ -233,14 +232,14 @@ class EtcdStore(MetadataStore):
             found = etcd.view(CONTROL)[key]
             if found.value == value:
                 revision = found.mod_revision
-            elif etcd.unchanged(key, found.mod_revision) not in guard and (
-                etcd.unanswered > unanswered or isinstance(refusal, StoreFull)
-            ):
+            elif etcd.unchanged(key, found.mod_revision) not in guard and (etcd.unanswered > unanswered or why_full):
                 raise StoreUncertain("another directory took over during a commit, whose outcome is unknown")
         self._uncertain = False
-        if not revision:
-            raise refusal
-        return revision
+        if revision:
+            return revision
+        if why_full:
+            raise StoreFull(why_full)
+        raise StoreFenced(f"another directory has claimed the store {etcd.name}, superseding term {self._term}")
 
     def _fold_if_due(self) -> None:
         if self._folder is not None and self._unfolded > 2 * FOLD_BYTES:

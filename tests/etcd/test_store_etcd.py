@@ -1,5 +1,6 @@
 """The etcd store against a real server: the conformance suite, and the failures that only a remote store has."""
 
+import gc
 import os
 import shutil
 import signal
@@ -230,6 +231,14 @@ def test_at_the_quota_commits_fail_clearly_and_reads_continue(tmp_path):
         assert isinstance(store.failure, base.StoreFull)
         assert "etcdctl alarm disarm" in str(store.failure)
         assert list(store.load()["small"]) == list(range(done))
+        gc.collect()
+        gc.disable()  # as in a directory, where a cycle through a traceback would keep a whole term's state
+        try:
+            with suppress(base.StoreFull):
+                store.fence(2)
+            assert gc.collect() == 0
+        finally:
+            gc.enable()
 
 
 def test_a_restored_etcd_snapshot_is_refused(tmp_path):
