@@ -126,6 +126,14 @@ def test_a_recorded_protocol_8_client_is_served(data):
     assert {"StatusReport", "NodeStatus", "PrefixPinned", "BatchAnswer", "Described", "Listed", "SessionClosed"} < set(got)
 
 
+def test_a_protocol_8_client_is_welcomed_in_its_own_version():
+    with ServerWire() as server, ExitStack() as stack:
+        dealer = raw_dealer(stack, server.address)
+        dealer.send(encode(Hello("client/old", "1"), "client/old", version=8)[0])
+        run(server, until=lambda _: dealer.poll(0))
+        assert next(responses(dealer)).nonce == "1"
+
+
 def test_a_protocol_8_server_is_refused_by_name():
     with ServerWire() as server, ExitStack() as stack:
         dealer = raw_dealer(stack, server.address)
