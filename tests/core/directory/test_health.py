@@ -47,3 +47,13 @@ def test_drain_without_a_reachable_target_keeps_the_data():
     world.do(c.Drain(N1))
     world.tick(1)
     assert world.counter("moves_begun") > world.counter("evictions") == 0
+
+
+@pytest.mark.parametrize(("cut_off", "target"), [(N2, "n3"), ("n3", N2)])
+def test_drain_chooses_the_reachable_target(cut_off, target):
+    world = World(N1, N2, "n3")
+    world.put("A")
+    report(world, cut_off, Part.PEER, world.state.nodes[N1].address)
+    world.do(c.Drain(N1))
+    world.tick(1)
+    assert world.copy(world.group("A").target).node == target
