@@ -93,7 +93,7 @@ def test_help_groups_the_commands_and_cuts_off_no_summary():
     top, *others = contexts()
     sections = top.get_help().split("Commands:\n")[1:]
     assert len(sections) > 1
-    assert sorted(re.findall(r"^  (\w+)  ", "\n".join(sections), re.MULTILINE)) == sorted(HOMES)
+    assert sorted(re.findall(r"^  ([\w-]+)  ", "\n".join(sections), re.MULTILINE)) == sorted(HOMES)
     for context in others:
         summary = context.command.help.splitlines()[0]
         assert f"  {summary}\n" in context.parent.get_help() + "\n", "start the docstring with one short sentence"
