@@ -232,6 +232,7 @@ class NodeLoop:
                 self._take(source, message)
             if count % MESSAGES_MAX == 0:
                 self._work()
+        self._serve_reads()
         self._serve_patient()
         for unreachable in wire.unreachable():
             self.step(unreachable)
@@ -243,10 +244,13 @@ class NodeLoop:
             self._finish()
             self._tell_silence()
         if self._intake is not None:
-            for source, message in self._intake.admitted(self.now()):
-                self._take(source, message)
+            self._serve_reads()
             self._finish()
             self._intake.reassure(self.now())
+
+    def _serve_reads(self) -> None:
+        for source, message in self._intake.admitted(self.now()) if self._intake is not None else ():
+            self._take(source, message)
 
     def _serve_patient(self) -> None:
         """Other nodes read when everybody else has been heard, and little in each turn: nobody waits for all that they fetch."""

@@ -38,6 +38,9 @@ class Sent(list[tuple[str, Any]]):
     def send(self, target: str, message: Any) -> None:
         self.append((target, message))
 
+    def unsent(self):
+        return {}
+
     def poll(self, *_: Any) -> Any:
         arrived, self.arrived = self.arrived, ()
         return arrived
