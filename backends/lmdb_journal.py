@@ -12,10 +12,9 @@ from heapq import merge
 from itertools import chain
 from typing import Final
 
-from ..packing import Packer
 from .base import StoreDamaged
 from .lmdb_database import Batch, Database
-from .records import seal, unseal
+from .records import Packer, seal, unseal
 
 PREFIX: Final = b"\0journal"
 WRITES_MIN: Final = 8

@@ -18,7 +18,8 @@ from .base import StoreDamaged, StoreLibraryMissing, StoreUnfit, StoreVersion
 from .shapes import KEY_BYTES_MAX, Key, Schema, Shapes, show
 
 try:
-    from ..packing import Packer, unpacked
+    from ..packing import Packer as Packer
+    from ..packing import unpacked
 except ImportError:
     raise StoreLibraryMissing("stored records need msgspec, which is not installed: pip install 'pinfold[server]'") from None
 

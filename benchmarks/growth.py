@@ -110,9 +110,10 @@ class Growing(Bench):
     def turn_over(self, policy: str) -> None:
         """A cache that is about to be full takes new groups."""
         state = self.directory.state
-        self.directory.config = evolve(self.directory.config, eviction=policy)
+        high = min(self.directory.config.high, 1000 - 2000 * BATCH // len(state.groups))  # these puts do not wait for space
+        self.directory.config = evolve(self.directory.config, eviction=policy, high=high, low=high - 5)
         ranking.rebuild(state, self.directory.config)
-        state.nodes[NODE].capacity = state.used[NODE] * 1000 // self.directory.config.high + 2 * BATCH
+        state.nodes[NODE].capacity = state.used[NODE] * 1000 // high + BATCH
         before = state.counters.get("evictions", 0)
         self.put_more(self.churn)
         assert state.counters["evictions"] > before

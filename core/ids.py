@@ -165,32 +165,32 @@ INCOMING, AUTHORITATIVE, REPLICA, RETIRING, FREEING = Role
 # equivalent is kept, and the call that uses it reports it.
 
 
-def _text(value: Any) -> str:
+def _text(value: str) -> str:
     if type(value) is str:
         return value
     plain: Any = value.value if isinstance(value, Enum) else value
-    return str.__str__(plain) if isinstance(plain, str) else cast(str, value)
+    return str.__str__(plain) if isinstance(plain, str) else value
 
 
-def _integer(value: Any) -> int:
+def _integer(value: int) -> int:
     if type(value) is int:
         return value
     plain: Any = value.value if isinstance(value, Enum) else value
     with suppress(TypeError, ValueError, OverflowError):
         if int(plain) == plain:
             return int(plain)
-    return cast(int, value)
+    return value
 
 
-def _range(value: Any) -> tuple[int, int]:
+def _range(value: Iterable[int]) -> tuple[int, int]:
     if type(value) is tuple and len(value) == 2 and type(value[0]) is type(value[1]) is int:
         return value
-    return cast("tuple[int, int]", _shape(value) if isinstance(value, Iterable) else value)
+    return cast("tuple[int, int]", _shape(value) if hasattr(value, "__iter__") else value)
 
 
 def _name_of_dtype(dtype: object) -> str:
     """One name for what libraries spell in their own ways: `torch.float16`, `numpy.float16`, "float16"."""
-    return str(_text(getattr(dtype, "__name__", dtype))).removeprefix("torch.")
+    return str(_text(cast(str, getattr(dtype, "__name__", dtype)))).removeprefix("torch.")
 
 
 def _shape(shape: Iterable[int]) -> tuple[int, ...]:

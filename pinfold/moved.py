@@ -5,10 +5,9 @@ from __future__ import annotations
 import sys
 import warnings
 from importlib import import_module
-from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
 from types import ModuleType
-from typing import Final
+from typing import Any, Final, cast
 
 DEPRECATED: Final = {
     "client_async": "client.aio", "client_loop": "client.loop", "cluster": "processes.cluster", "config": "settings.sources",
@@ -21,11 +20,14 @@ DEPRECATED: Final = {
 MOVED: Final = {f"pinfold.{old}": f"pinfold.{new}" for old, new in DEPRECATED.items()}
 
 
-class Moved(MetaPathFinder, Loader):
+class Moved:
     """Makes an old path a second name of the same module object."""
 
     def find_spec(self, fullname: str, path: object, target: object = None) -> ModuleSpec | None:
-        return ModuleSpec(fullname, self) if fullname in MOVED else None
+        return ModuleSpec(fullname, cast(Any, self)) if fullname in MOVED else None
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        """Use the default module object."""
 
     def exec_module(self, module: ModuleType) -> None:
         old = module.__name__

@@ -36,7 +36,7 @@ AREAS: Final[dict[str, tuple[str, ...]]] = {
         "core/node/test_copy_jobs", "core/node/test_local_moves"),
     "client": ("core/client/test_client", "core/client/test_client_get", "core/client/test_client_put",
         "core/client/test_client_limits", "core/client/test_client_session",
-        "api/test_client_many",
+        "api/test_client_many", "core/client/test_replaced",
     ),
 }
 """Areas of tests that together reach everything that can be reached, in little time. Other tests reach it too."""

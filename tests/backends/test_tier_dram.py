@@ -138,7 +138,7 @@ def test_checksums_fit_63_bits_and_differ_by_algorithm() -> None:
     fast = sums.checksums("xxh3", data)
     assert all(0 <= each < 2**63 for each in fast)
     assert len(set(fast)) == 4
-    assert sums.NAMES == ("crc32", "xxh3")
+    assert sums.NAMES == ("crc32", "xxh3", "dot63")
 
 
 def test_an_unknown_checksum_is_refused_by_name() -> None:

@@ -35,6 +35,8 @@ def others(key: Key) -> dict[str, Key]:
         "dtype": attrs.evolve(key.layout, dtype="bfloat16"),
         "shape": attrs.evolve(key.layout, shape=(2, 32, 8, 64)),
         "order": attrs.evolve(key.layout, order="F"),
+        "block_bytes": attrs.evolve(key.layout, block_bytes=8),
+        "checksum": attrs.evolve(key.layout, checksum="xxh3"),
     }
     assert set(layouts) == {field.name for field in attrs.fields(Layout)}
     fields = {

@@ -90,7 +90,7 @@ TestCluster.settings = settings(
 
 
 @pytest.mark.parametrize(
-    ("mutant", "seed"), [("evicts_ignore_pins", 0), ("aborts_keep_the_epoch", 0), ("unknown_copies_stay", 3)]
+    ("mutant", "seed"), [("evicts_ignore_pins", 0), ("aborts_keep_the_epoch", 0), ("unknown_copies_stay", 2)]
 )
 def test_the_scenario_of_a_failure_breaks_alike_and_is_told_to_its_end_without_the_fault(mutant: str, seed: int) -> None:
     with planted(mutant):
