@@ -9,6 +9,8 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 PAGES = ROOT / "build" / "pages"
 SHOWN = (".md", ".png", ".svg", ".html", ".css", ".js")
+UNSEARCHED = ("specs/cases.md", "specs/coverage.md", "specs/mutants.md")
+"""Long tables of test names, which would displace the manual in search results."""
 
 
 def main() -> None:
@@ -23,6 +25,8 @@ def main() -> None:
             shutil.copy(ROOT / name, PAGES / name)
     for path in PAGES.rglob("*.md"):
         source = path.read_text(encoding="utf-8")
+        if path.relative_to(PAGES).as_posix() in UNSEARCHED:
+            path.write_text(source := f"---\nsearch:\n  exclude: true\n---\n{source}", encoding="utf-8")
         if "```mermaid" in source:  # the script is large, so only pages with a diagram load it
             up = "../" * len(path.parent.relative_to(PAGES).parts)
             path.write_text(f'{source}\n<script src="{up}mermaid.min.js"></script>\n', encoding="utf-8")
