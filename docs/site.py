@@ -9,8 +9,8 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 PAGES = ROOT / "build" / "pages"
 SHOWN = (".md", ".png", ".svg", ".html", ".css", ".js")
-UNSEARCHED = ("specs/cases.md", "specs/coverage.md", "specs/mutants.md")
-"""Long tables of test names, which would displace the manual in search results."""
+UNSEARCHED = ("specs/cases.md", "specs/coverage.md", "specs/mutants.md", "specs/invariants.md", "docs/reference/core.md")
+"""Long lists of identifiers, which would displace the manual in search results."""
 
 
 def main() -> None:

@@ -161,7 +161,7 @@ class NodeSettings:
     )
     workers: int = _key(Kind.COUNT, 2, "threads for SSD and shared store I/O", low=1, high=256)
     work_max: int = _key(Kind.COUNT, 1_024, "maximum queued or running storage I/O operations", low=1, high=1_000_000)
-    group_slots: int = _key(Kind.COUNT, 0, "Deprecated: `node.group` as a number of blocks of `blocks.bytes`.")
+    group_slots: int = _key(Kind.COUNT, 0, "Deprecated: `node.group` as a number of blocks of `blocks.bytes`")
     standbys: tuple[str, ...] = _key(Kind.LIST, (), "further addresses of a highly available directory; any of them may lead")
 
 
