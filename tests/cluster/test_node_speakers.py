@@ -128,7 +128,7 @@ def test_a_directory_that_does_not_answer_is_named_again_and_again(loop: NodeLoo
     for _ in range(21):
         now += SILENCE_MS // 10
         loop.turn()
-    assert said.getvalue().count(f"can reach node.advertise  peer={DIRECTORY} advertise={OWN}") == 2
+    assert said.getvalue().count(f"node.standbys  peer={DIRECTORY} advertise={OWN}") == 2
     loop._take(DIRECTORY, orders.HeartbeatSeen(0, 1, 5, False))
     for _ in range(9):
         now += SILENCE_MS // 10
