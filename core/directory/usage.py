@@ -53,7 +53,7 @@ def stored(turn: Turn, group: GroupId) -> None:
     access = state.announced.pop(group, None)
     if access is None or turn.now - access[1] > ANNOUNCED_MS:
         access = (state.touches, 0, 0, state.placed, 0, 0)
-    state.access[group] = (access[0], turn.now, 1, *access[3:])
+    state.access[group] = (access[0], turn.now, 1, access[3], access[4], access[5])
     state.unranked[group] = None
 
 

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent import futures
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from ..core.client.calls import Done, Op
 from ..core.client.state import ClientConfig
@@ -132,7 +132,7 @@ class Loop(ClientLoop):
         try:
             wire: Any = make_wire()
             addresses = self.config.directories
-            self.begin(LeaderWire(wire, addresses, clock_ms) if len(addresses) > 1 else wire)
+            self.begin(cast(Any, LeaderWire(wire, addresses, clock_ms)) if len(addresses) > 1 else wire)
         except BaseException as error:  # noqa: BLE001 - it is raised where the connection is being made
             self._cause = error
             started.set()

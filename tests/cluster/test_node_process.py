@@ -15,10 +15,12 @@ from typing import Any
 
 import pytest
 
+from pinfold.backends.bytework import ThreadedByteWork
 from pinfold.backends.files import Files
 from pinfold.backends.memory_tier import MemoryTier
 from pinfold.backends.tier import ByteTier, TierCorrupt, TierIo, TierLost, TierRefused
 from pinfold.core import orders
+from pinfold.core.effects import Instance, ReleaseInstance
 from pinfold.core.ids import CopyId, NodeName, Peer, Tier
 from pinfold.core.node.tiers import in_memory_alone
 from pinfold.core.reports import Condition
@@ -286,7 +288,14 @@ def test_a_node_that_is_asked_to_end_writes_its_memory_down_as_far_as_its_time_a
     assert nobody.said[-1].last  # its name is free at once
 
 
-def test_a_node_that_has_ended_has_no_workers_left(tmp_path: Path) -> None:
+def test_a_node_that_has_ended_has_no_workers_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    create = ThreadedByteWork.__init__
+
+    def with_a_worker(self, *arguments, **options):  # workers start with their first job
+        create(self, *arguments, **options)
+        self.submit(ReleaseInstance(10**9, Instance(CopyId(0, 1, 0), Tier.SSD)))
+
+    monkeypatch.setattr(ThreadedByteWork, "__init__", with_a_worker)
     reader, writer = os.pipe()
     os.close(writer)  # the process that started it is gone
     flags = {"node.name": "n1", "node.data": str(tmp_path), "node.directories": "tcp://127.0.0.1:1", "node.bind": "tcp://127.0.0.1:0"}
