@@ -10,7 +10,7 @@ import pytest
 import pinfold
 from pinfold.client import calls
 from pinfold.core.client.calls import BeginGroup
-from pinfold.core.requests import NodeRefused, Read, Write
+from pinfold.core.requests import NodeRefused, NodeStat, Read, Write
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.transport.base import MIB
 from pinfold.transport.zmq import ClientWire
@@ -42,8 +42,12 @@ def test_a_stalled_writer_never_reaches_reused_slots():
         created = cache.run(BeginGroup(put.spec), timeout_ms=60_000).value
         with ClientWire(cache.config.client) as wire:
             run(wire, until=lambda _: other.stat(node).copies)
+            wire.send(node, NodeStat(wire.name, "connect"))
+            run(wire, until=len)
+            cluster.pause("n1")  # or it could keep up, and receive the whole write at once
             wire.lend(node, Write(wire.name, "t", created.copy, (0,), put.checksums, put.data))
-            run(wire, until=lambda _: wire.counters.accepted)  # and is not polled again, so most bytes stay behind
+            wire.poll(2)  # and is not polled again, so most bytes stay behind
+            cluster.resume("n1")
             other.stat(node)
             cache.close()
             other.await_gone(key("stalled"))

@@ -20,6 +20,7 @@ from pinfold.backends.metadata.etcd import EtcdStore
 from pinfold.cli.root import root
 from pinfold.cli.shared import Given
 from pinfold.core.directory.state import RECORD_TYPES
+from pinfold.metrics import METRICS
 from pinfold.processes import probe
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.settings import etcd

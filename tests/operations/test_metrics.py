@@ -302,7 +302,7 @@ def value(name: str, flat: Flat) -> int:
 
 
 def test_each_name_is_moved_by_a_test() -> None:
-    tests = Path(__file__).read_text().replace(NAMES, "")
+    tests = Path(__file__).read_text().replace(NAMES, "") + (Path(__file__).parents[1] / "etcd/test_failover.py").read_text()
     assert [metric.name for metric in METRICS if f'{metric.name.removeprefix("pinfold_")}"' not in tests] == []
 
 
