@@ -73,6 +73,11 @@ def test_service_and_state_survive_each_kind_of_failure():
         assert not admits(cluster, early)
         await_standby(cluster)
         assert re.search(r"leader +127.0.0.1:\d+\nstandby +127.0.0.1:\d+, lag .*\netcd +.*/2", cli(cluster, "status"))
+        flat = dict(cluster.status().counters)
+        series = {metric.name: [flat.get(key) for _, key in metric.series(flat)] for metric in METRICS}
+        assert series["pinfold_leader"] == [1]
+        assert len(series["pinfold_standby_lag_seconds"]) == 1
+        assert 0 < min(series["pinfold_etcd_bytes"]) < max(series["pinfold_etcd_bytes"])
 
 
 def test_metadata_moves_both_ways_with_its_pins_and_is_restored_in_etcd(server, tmp_path):
