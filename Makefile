@@ -33,7 +33,7 @@ $(STAMP): pyproject.toml $(CONSTRAINTS)
 	  echo "'$(PYTHON)' cannot create virtual environments: install its venv module (on Debian: apt install python3-venv)." >&2; exit 1; }
 	@test -L pinfold/core || { \
 	  echo "pinfold/core is not a symbolic link: clone again with 'git -c core.symlinks=true clone'." >&2; exit 1; }
-	$(PYTHON) -m venv $(VENV)
+	$(BIN)/python -m pip --version >/dev/null 2>&1 || $(PYTHON) -m venv $(VENV)
 	$(PIP) 'setuptools>=77'
 	$(PIP) --no-build-isolation --editable '.[all]'
 	@touch $@
