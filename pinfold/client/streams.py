@@ -5,7 +5,6 @@ A coroutine's body starts later, possibly after `with torch.cuda.stream(...)` ha
 
 from __future__ import annotations
 
-import asyncio
 import inspect
 import sys
 from array import array
@@ -44,7 +43,8 @@ def on_callers_streams(method: F) -> F:
     if sys.version_info >= (3, 12):
         inspect.markcoroutinefunction(call)
     else:
-        vars(call)["_is_coroutine"] = vars(asyncio.coroutines)["_is_coroutine"]
+        # Python 3.11 has no marker. `inspect` reads this flag, which does not change how the function runs.
+        call.__code__ = call.__code__.replace(co_flags=call.__code__.co_flags | inspect.CO_COROUTINE)
     return cast(F, call)
 
 
