@@ -118,6 +118,8 @@ class ReplayingClient:
         """The operations of `load_prefix`."""
         loads = [load.op for load in chains.loads([route.group for route in run], None)]
         for route, outcome in zip(run, self._many("get", loads, READ_MS), strict=True):
+            if not route.address:  # restored from the shared store
+                self.tally.record_latency("bring", outcome.ns)
             self._degraded |= not self._verify(route.group, route.blocks, outcome)
 
     def _verify(self, group: GroupId, blocks: int, outcome: Outcome) -> bool:

@@ -132,11 +132,17 @@ class Tally:
 
     def record(self, operation: str, ns: int) -> None:
         """One call of `operation` took `ns`."""
+        self.record_latency(operation, ns)
+        if operation == "pin":  # one call both locates and pins a prefix
+            self.record_latency("locate", ns)
+        self.operations += 1
+
+    def record_latency(self, operation: str, ns: int) -> None:
+        """Add a latency sample without counting a call, for a call that is reported under a second name."""
         found = self.latency.get(operation)
         if found is None:
             found = self.latency[operation] = Latency()
         found.record(ns)
-        self.operations += 1
 
     def refused(self, reason: str) -> None:
         self.refusals[reason] = self.refusals.get(reason, 0) + 1

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from attrs import evolve
 from click.testing import CliRunner
 
 from pinfold.cli import job as cli_job
@@ -75,6 +76,7 @@ def test_a_replay_is_the_same_without_faults(tmp_path: Path) -> None:
     assert figures.keys() >= KEYS
     assert (figures["kills"], figures["pauses"], figures["requests"], figures["ok"]) == (0, 0, 25, True)
     assert figures["settings"]["capacity"] == 200
+    assert figures["latency_us"]["locate"]["count"] == 25
     assert figures["latency_us"]["put"].keys() >= {"p50", "p99", "p999"}
 
 
@@ -200,6 +202,20 @@ def test_a_client_compares_every_byte_that_it_is_given(spoil: bool) -> None:
     assert client.tally.bytes_verified == (7 if spoil else 8) * 4_096
     assert client.tally.wrong_bytes == (4_096 if spoil else 0)
     assert [problem.partition(" of ")[0] for problem in client.problems] == ["BYTES-1: wrong bytes: block 2"] * spoil
+
+
+def test_lookups_and_store_reads_have_their_own_latencies():
+    class FirstInStore(ScriptedCaller):
+        def route(self, group, place):
+            route = super().route(group, place)
+            return route if place else evolve(route, address=Peer(""))
+
+    requests = [next(request for request in generate(1, 50) if len(request.hash_ids) > 12)]
+    client = ReplayingClient(ClientJob("", "c", "n1", 0, "", 1, 4, 4_096), requests, FirstInStore(False))
+    [groups] = client.serve(0)
+    counts = {name: latency.count for name, latency in client.tally.latency.items()}
+    assert counts == {"locate": 1, "pin": 1, "get": 2, "bring": 1, "put": len(groups) - 2, "unpin": 1}
+    assert client.tally.operations == len(groups) + 2
 
 
 def test_a_refusal_that_nothing_explains_is_a_problem() -> None:
