@@ -20,7 +20,6 @@ F = TypeVar("F", bound=Callable[..., Any])
 def on_callers_streams(method: F) -> F:
     """Decorate a coroutine function whose arguments may contain tensors."""
 
-    @wraps(method)
     def call(*args: Any, **options: Any) -> Any:
         found: list[Any] = []
         if "torch" in sys.modules:
@@ -45,7 +44,7 @@ def on_callers_streams(method: F) -> F:
     else:
         # Python 3.11 has no marker. `inspect` reads this flag, which does not change how the function runs.
         call.__code__ = call.__code__.replace(co_flags=call.__code__.co_flags | inspect.CO_COROUTINE)
-    return cast(F, call)
+    return cast(F, wraps(method)(call))
 
 
 def _collect(value: Any, found: list[Any]) -> Any:
