@@ -70,7 +70,7 @@ class ElectedDirectory:
         self._store: EtcdStore | None = None
         self._loop: DirectoryLoop | None = None
         self._is_warm = self._announced = False
-        self._synced_s = self._turned_s = clock_s()
+        self._synced_s = self._turned_s = self._eligible_s = clock_s()
         self._usage: dict[str, int] = {}
         self._fatal: Exception | None = None
 
@@ -146,7 +146,7 @@ class ElectedDirectory:
 
     def _serve(self, loop: DirectoryLoop) -> int:
         """Return an exit code, or raise the reason to step down."""
-        inputs, give_up_ms = 0, float("inf")
+        inputs, give_up_ms = -1, float("inf")  # the first turn sets the deadline, even without an input
         while (code := loop.turn()) is None:
             self._pulse()
             state = loop.machine.state
@@ -155,6 +155,7 @@ class ElectedDirectory:
             if inputs != (inputs := loop.figures.counts.get("inputs", 0)):
                 give_up_ms = state.meta.clock_ms + (loop.machine.config.node_lease_ms if state.node_due else float("inf"))
             elif state.meta.clock_ms > give_up_ms and self._election.lags_ms:
+                self._eligible_s = clock_s() + self.settings.etcd.lease_ms / 1_000  # let a standby win the election
                 raise StoreFenced("no node or client reaches this directory")
         if code == 3:
             raise StoreError(str(loop.store.failure or "etcd is not responding"))
@@ -207,7 +208,7 @@ class ElectedDirectory:
         except StoreError as error:
             self._is_warm, self._store = False, None if isinstance(error, StoreFenced) else self._store
             raise
-        self._is_warm, self._synced_s = self._has_keys, begun
+        self._is_warm, self._synced_s = self._has_keys and begun >= self._eligible_s, begun
 
     def _share_keys(self) -> None:
         if self._file is not None:

@@ -46,6 +46,22 @@ def admits(cluster, file):
         return False
 
 
+def test_a_directory_that_is_elected_while_isolated_resigns():
+    options = ClusterOptions(("n1",), values=VALUES | {"directory.node_lease": "6s"}, directories=2, etcd_members=1)
+    with ChaosCluster(options) as cluster, Load(cluster) as workload:
+        await_standby(cluster)
+        leader = cluster.leader()
+        [standby] = set(cluster.directories) - {leader}
+        log = cluster.member(standby).log_file
+        with cluster.partition(standby, ["n1", "writer", "reader", "client"]):
+            cluster.pause(leader)
+            cluster.wait_until(lambda: "term started" in log.read_text())
+            cluster.resume(leader)
+            cluster.wait_until(lambda: "no node or client reaches" in log.read_text())
+            workload.next_put()
+            assert cluster.leader() == leader
+
+
 def test_service_and_state_survive_each_kind_of_failure():
     options = ClusterOptions(("n1", "n2"), values=VALUES, keys=True, directories=2, etcd_members=1, start_ms=90_000)
     with ChaosCluster(options) as cluster:
