@@ -19,7 +19,7 @@ from typing import Any
 
 from benchmarks.measure import Found, Size, Table, say
 from benchmarks.step_rate import BARS, CLIENT, HASH, LAYOUT, NODE, Bench
-from pinfold.backends.lmdb import LmdbStore
+from pinfold.backends.metadata.lmdb import LmdbStore
 from pinfold.core import commands as c
 from pinfold.core import effects
 from pinfold.core.directory import Directory, ranking

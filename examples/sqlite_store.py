@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from pinfold.backends.base import MetadataStore, StoreClosed, StoreError, StoreFenced, StoreIdentity, StoreUncertain
-from pinfold.backends.records import RecordCodec
+from pinfold.backends.metadata.records import RecordCodec
 from pinfold.core.directory.state import FORMAT
 from pinfold.core.driver import Outcome
 from pinfold.core.effects import Write

@@ -18,7 +18,7 @@ from heapq import nlargest
 from itertools import islice
 from typing import Any, Final
 
-from ..backends.bytework import subject
+from ..backends.tiers.bytework import subject
 from ..core.answers import Holder, Located
 from ..core.commands import Command, Locate
 from ..core.directory.quotas import quota_of

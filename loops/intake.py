@@ -24,7 +24,7 @@ from ..transport.landing import Spots
 from ..transport.runs import Destination
 
 if TYPE_CHECKING:
-    from ..backends.dram import DramTier
+    from ..backends.tiers.dram import DramTier
     from ..transport.server import ServerWire
 
 WRITE_BYTES: Final = 32 * MIB

@@ -16,8 +16,8 @@ from typing import Any
 
 from attrs import define, field
 
-from .backends.bytework import InlineByteWork
-from .backends.memory import MemoryStore
+from .backends.metadata.memory import MemoryStore
+from .backends.tiers.bytework import InlineByteWork
 from .core.agreement import Finding, audit
 from .core.client import Client, calls
 from .core.client.state import ClientConfig
@@ -133,7 +133,7 @@ class EmbeddedCluster(VirtualTime):
 
     def _bytework(self, name: str) -> InlineByteWork:
         if self._shared is None:
-            from .backends.memory_tier import MemoryTier, PhantomTier
+            from .backends.tiers.memory_tier import MemoryTier, PhantomTier
 
             tier = MemoryTier if self.config.with_bytes else PhantomTier
             self._shared = {spec.name: tier() for spec in self.config.directory.stores}
@@ -141,7 +141,7 @@ class EmbeddedCluster(VirtualTime):
             return InlineByteWork(self._tiers_of(name), self._shared)
         if not self.config.with_bytes:
             return InlineByteWork.without_bytes((tier for tier, _ in self.config.tiers), self._shared)
-        from .backends.memory_tier import MemoryTier
+        from .backends.tiers.memory_tier import MemoryTier
 
         return InlineByteWork({tier: MemoryTier() for tier, _ in self.config.tiers}, self._shared)
 

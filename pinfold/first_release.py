@@ -16,11 +16,12 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Final
 
-from .backends import blockfile, lmdb_place, ssd
 from .backends.base import StoreIdentity, StoreVersion
 from .backends.checksums import best, checksum
-from .backends.lmdb import LmdbStore
 from .backends.locks import WriterLock
+from .backends.metadata import lmdb_place
+from .backends.metadata.lmdb import LmdbStore
+from .backends.tiers import blockfile, ssd
 from .core import effects
 from .core.commands import Spec
 from .core.directory import Directory, restoring

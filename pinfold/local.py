@@ -23,12 +23,12 @@ from typing import TYPE_CHECKING, Any, Final
 from attrs import evolve
 
 from .backends.base import StoreBusy
-from .backends.bytework import ThreadedByteWork
-from .backends.ceiling import CeilingStore
-from .backends.memory import MemoryStore
-from .backends.memory_tier import MemoryTier
-from .backends.ssd import disk_of_a_node
+from .backends.metadata.ceiling import CeilingStore
+from .backends.metadata.memory import MemoryStore
 from .backends.tier import DeviceBuffer
+from .backends.tiers.bytework import ThreadedByteWork
+from .backends.tiers.memory_tier import MemoryTier
+from .backends.tiers.ssd import disk_of_a_node
 from .client import Connection, start
 from .client.device import LocalDevice
 from .core.directory.restoring import floor_at
@@ -50,8 +50,8 @@ from .transport.envelope import FROM_CALLERS
 
 if TYPE_CHECKING:
     from .backends.base import MetadataStore
-    from .backends.hbm import HbmTier
     from .backends.tier import ByteTier, FolderTier
+    from .backends.tiers.hbm import HbmTier
     from .settings import Settings
 
 DIRECTORY: Final = Peer("directory/0")
@@ -91,7 +91,7 @@ class LocalCache(Connection):
         folder = None if path is None else Path(path)
         slab = None
         if loaded.node.hbm_bytes >= SLOT_BYTES:  # in this thread, because the current device is per thread
-            from .backends.hbm import HbmTier
+            from .backends.tiers.hbm import HbmTier
 
             slab = HbmTier(loaded.node.hbm_bytes // SLOT_BYTES, loaded.node.device)
         super().__init__(start(DIRECTORY, lambda identity: _Wire(Peer(identity), loaded, folder, open_disk, slab), config))
@@ -248,7 +248,7 @@ class _Wire(_Port):
     def _memory(self, slots: int) -> ByteTier:
         """With numpy, a slab that callers read by themselves."""
         try:
-            from .backends.dram import DramTier
+            from .backends.tiers.dram import DramTier
         except ImportError:
             return MemoryTier(capacity_bytes=slots * SLOT_BYTES)
         tier = DramTier(slots, NODE.rpartition("/")[2])
@@ -351,7 +351,7 @@ class _Wire(_Port):
 
 
 def _numbers(path: Path) -> MetadataStore:
-    from .backends.lmdb import LmdbStore
+    from .backends.metadata.lmdb import LmdbStore
 
     try:
         return LmdbStore(path, RECORD_TYPES, owner="directory/0", versions=FORMAT, copied=True)

@@ -17,7 +17,14 @@ DEPRECATED: Final = {
     "core.eviction": "core.directory.policies", "core.placement": "core.directory.policies",
 }  # fmt: skip
 """Paths of the first release, below `pinfold`."""
-MOVED: Final = {f"pinfold.{old}": f"pinfold.{new}" for old, new in DEPRECATED.items()}
+BACKENDS: Final = {
+    "metadata": "ceiling lmdb lmdb_database lmdb_journal lmdb_pages lmdb_place memory records shapes",
+    "tiers": "blockfile bytework dram fence files filetier hbm memory_tier remote runfiles slab ssd tierset volatile",
+}
+"""Modules that can also be imported directly from `pinfold.backends`, by subpackage."""
+MOVED: Final = {f"pinfold.{old}": f"pinfold.{new}" for old, new in DEPRECATED.items()} | {
+    f"pinfold.backends.{name}": f"pinfold.backends.{part}.{name}" for part, names in BACKENDS.items() for name in names.split()
+}
 
 
 class Moved:

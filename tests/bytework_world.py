@@ -4,7 +4,7 @@ import select
 from time import monotonic
 from typing import Any
 
-from pinfold.backends.bytework import InlineByteWork, ThreadedByteWork
+from pinfold.backends.tiers.bytework import InlineByteWork, ThreadedByteWork
 from pinfold.core.effects import CloneInstance, Instance, StoreBlocks
 from pinfold.core.events import Completion
 from pinfold.core.ids import CopyId, NodeName, Runs, Tier

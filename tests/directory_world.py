@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, TypeVar
 
-from pinfold.backends.memory import MemoryStore
+from pinfold.backends.metadata.memory import MemoryStore
 from pinfold.core import commands as c
 from pinfold.core import orders, reports
 from pinfold.core.answers import Answered, Created, Refused, Told

@@ -7,7 +7,7 @@ import time
 from itertools import count
 
 from pinfold.backends.base import StoreError
-from pinfold.backends.lmdb import LmdbStore
+from pinfold.backends.metadata.lmdb import LmdbStore
 from pinfold.core.driver import Outcome
 from pinfold.testing.records import KIT_SCHEMA, Small
 

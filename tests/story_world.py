@@ -6,7 +6,7 @@ from typing import Any
 
 from attrs import define
 
-from pinfold.backends.memory import MemoryStore
+from pinfold.backends.metadata.memory import MemoryStore
 from pinfold.core import answers, commands, events, orders, reports, requests
 from pinfold.core.directory import Directory, restoring
 from pinfold.core.directory.invariants import check_all, check_progress

@@ -38,12 +38,12 @@ from ..base import (
     StoreUnreachable,
     StoreVersion,
 )
-from ..records import RecordCodec
-from ..shapes import Schema
 from . import etcd_journal as journal
 from .election import Election
 from .etcd_client import Etcd, Operation, View, end_of
 from .etcd_journal import CONTROL, FOLD_BYTES, FOLDED, HEAD, ID, TERM
+from .records import RecordCodec
+from .shapes import Schema
 
 BACKPRESSURE_S: Final = 0.25
 """The longest that a commit waits for folding that has fallen behind."""

@@ -20,8 +20,8 @@ from typing import Final
 
 from ...packing import Packer
 from ..base import StoreDamaged, StoreFenced
-from ..records import seal, unseal
 from .etcd_client import Etcd, Operation, View, end_of
+from .records import seal, unseal
 
 CONTROL: Final = b"c/"
 ID: Final = b"c/id"

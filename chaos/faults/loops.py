@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Any
 
-from ...backends.ceiling import CeilingStore
+from ...backends.metadata.ceiling import CeilingStore
 from ...backends.tier import TierError
 from ...core.answers import KeptAlive
 from ...core.directory import sessions

@@ -13,10 +13,10 @@ from typing import Any, Self
 from attrs import define, field
 
 from ...backends.base import StoreError
-from ...backends.ceiling import CeilingStore
-from ...backends.memory import Fault, MemoryMedium, MemoryStore
-from ...backends.memory_tier import MemoryTier
+from ...backends.metadata.ceiling import CeilingStore
+from ...backends.metadata.memory import Fault, MemoryMedium, MemoryStore
 from ...backends.tier import Found, ScanReport, TierCorrupt, TierFull, TierIo, TierLost, TierRefused
+from ...backends.tiers.memory_tier import MemoryTier
 from ...core.commands import Spec
 from ...core.driver import Outcome
 from ...core.effects import Instance, Write

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
-from ...backends.bytework import TierSet, copies_of
+from ...backends.tiers.bytework import TierSet, copies_of
 from ...core.effects import Transfer
 from ...core.errors import InvariantViolation
 from ...core.events import Completion, PeerUnreachable

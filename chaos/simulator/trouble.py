@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from ...backends.memory import Fault
+from ...backends.metadata.memory import Fault
 from ...backends.tier import TierFull, TierIo
 from ...core.client.calls import CloseSessionOp, Do
 from ...core.commands import OpenSession, Pin

@@ -15,8 +15,8 @@ from functools import partial
 from typing import Any
 
 from ...backends.base import StoreError, StoreFenced
-from ...backends.bytework import TierSet
 from ...backends.tier import Found, TierError
+from ...backends.tiers.bytework import TierSet
 from ...core.client import Client
 from ...core.client.calls import Done, Failed
 from ...core.directory import Directory

@@ -20,8 +20,8 @@ from ..settings.sources import ConfigError
 from .shared import ETCD, Given, pass_given, sets, shared
 
 if TYPE_CHECKING:
-    from ..backends.lmdb import LmdbStore
     from ..backends.metadata.etcd_client import Etcd
+    from ..backends.metadata.lmdb import LmdbStore
 
 MARGIN_S = 86_400
 """`--after` skips as many revisions as a directory can issue in this time."""
@@ -29,7 +29,7 @@ MARGIN_S = 86_400
 
 def open_store(settings: Settings, folder: Path, *, copied: bool = False, cluster: str = "") -> LmdbStore:
     """The shard's store in `folder`: to read it, or, as a copy, to go on from it. `cluster`: a new one, for the nodes of that."""
-    from ..backends.lmdb import LmdbStore
+    from ..backends.metadata.lmdb import LmdbStore
     from ..core.directory.state import FORMAT, RECORD_TYPES
 
     own = settings.directory
@@ -89,7 +89,7 @@ def restore(given: Given, source: Path | None, from_nodes: bool, free_newer: boo
     etcd is restored, and every directory must be stopped.
     """
     from ..backends.base import StoreBusy, StoreError
-    from ..backends.lmdb_place import is_locked
+    from ..backends.metadata.lmdb_place import is_locked
     from ..core.directory import Directory, restoring
     from ..core.driver import Outcome
 
@@ -206,7 +206,7 @@ def _download(settings: Settings, remote: Etcd, target: Path) -> None:
 
 def _upload(remote: Etcd, source: LmdbStore) -> None:
     from ..backends.metadata.etcd import replace
-    from ..backends.records import RecordCodec
+    from ..backends.metadata.records import RecordCodec
     from ..core.directory.state import FORMAT, RECORD_TYPES
 
     replace(remote, source, RecordCodec(RECORD_TYPES, versions=FORMAT))
@@ -243,7 +243,7 @@ def _of_another_version(settings: Settings) -> list[str]:
 
 def _marked(settings: Settings) -> str:
     """The cluster whose mark the folders bear that the settings name. Raises ConfigError if there is none, or more than one."""
-    from ..backends.files import MARK_NAME
+    from ..backends.tiers.files import MARK_NAME
 
     folders = [settings.node.data / "ssd", *(store.path for store in settings.stores.values())]
     marks = [folder / MARK_NAME for folder in folders]
@@ -259,7 +259,7 @@ def _marked(settings: Settings) -> str:
 def _staging(settings: Settings, source: Path | None) -> Iterator[Path]:
     """Lock the metadata folder and yield a path in it for the new store, which starts as a copy of `source`. The folder itself
     never moves, because it may be a mount point or a symlink."""
-    from ..backends.lmdb_place import LOCK_NAME, lock, prepare
+    from ..backends.metadata.lmdb_place import LOCK_NAME, lock, prepare
 
     data = Path(os.path.realpath(settings.directory.data))
     is_new, staging = not data.exists(), data / ".restoring"
@@ -284,7 +284,7 @@ def _staging(settings: Settings, source: Path | None) -> Iterator[Path]:
 
 def _install(fresh: Path, data: Path) -> Path | None:
     """Replace the data file atomically and keep its owner. Returns the folder that now has the previous file."""
-    from ..backends.lmdb_place import CLOSED_NAME, DATA_NAME, READERS_NAME, sync_folder
+    from ..backends.metadata.lmdb_place import CLOSED_NAME, DATA_NAME, READERS_NAME, sync_folder
 
     old, kept = data / DATA_NAME, None
     with suppress(PermissionError):

@@ -20,7 +20,7 @@ import click
 from attrs import define
 
 from .. import __version__
-from ..backends.blockfile import VERSION as BLOCKS
+from ..backends.tiers.blockfile import VERSION as BLOCKS
 from ..core.directory.state import FORMAT
 from ..core.effects import META
 from ..core.errors import WorldError
@@ -132,8 +132,8 @@ def _shared_memory() -> Finding:
 
 def _store(settings: Settings) -> Finding:
     from ..backends.base import StoreError, StoreMissing
-    from ..backends.ceiling import CeilingStore
-    from ..backends.lmdb import LmdbStore
+    from ..backends.metadata.ceiling import CeilingStore
+    from ..backends.metadata.lmdb import LmdbStore
     from ..core.directory.state import RECORD_TYPES
 
     own = settings.directory
@@ -157,7 +157,7 @@ def _backup(settings: Settings, where: Path) -> Finding:
     if settings.directory.store == "memory":
         return Finding("backup", OK, "none is needed: each start rebuilds the metadata from nodes and stores")
     from ..backends.base import StoreError
-    from ..backends.lmdb_place import DATA_NAME
+    from ..backends.metadata.lmdb_place import DATA_NAME
     from .backups import open_store
 
     copies = [where, *where.iterdir(), *settings.directory.data.glob("before-*")] if where.is_dir() else []

@@ -12,7 +12,7 @@ from ..core.ids import GroupId, Layout, NodeName, Peer, Tier
 from .buffers import buffers_of, sources
 
 if TYPE_CHECKING:
-    from ..backends.hbm import HbmTier
+    from ..backends.tiers.hbm import HbmTier
 
 
 @define

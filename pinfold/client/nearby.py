@@ -13,7 +13,7 @@ from mmap import mmap
 from typing import TypeVar, cast
 
 from ..backends.checksums import checksums
-from ..backends.slab import Entry, Slab
+from ..backends.tiers.slab import Entry, Slab
 from ..core.answers import Route
 from ..core.client import routes
 from ..core.client.calls import GetGroup, GotGroup

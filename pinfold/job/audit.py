@@ -16,8 +16,8 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from ..backends.lmdb import LmdbStore
-from ..backends.remote import RemoteDirectoryStore
+from ..backends.metadata.lmdb import LmdbStore
+from ..backends.tiers.remote import RemoteDirectoryStore
 from ..core.agreement import Finding, audit, unrest
 from ..core.directory import Directory
 from ..core.directory.state import FORMAT, RECORD_TYPES, DirectoryState

@@ -23,8 +23,8 @@ from typing import Any, Final
 
 from attrs import asdict, evolve
 
-from ..backends.filetier import parse_name
-from ..backends.runfiles import parse_link
+from ..backends.tiers.filetier import parse_name
+from ..backends.tiers.runfiles import parse_link
 from ..chaos.history import History
 from ..core.answers import StatusReport
 from ..core.client.state import ClientConfig

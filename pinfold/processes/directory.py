@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Any
 
 from ..backends.base import MetadataStore, StoreError
-from ..backends.ceiling import CeilingStore
+from ..backends.metadata.ceiling import CeilingStore
 from ..core.directory.restoring import floor_at
 from ..core.directory.state import FORMAT, RECORD_TYPES
 from ..core.driver import TermEnded
@@ -86,7 +86,7 @@ class DirectoryProcess:
                 loop.store.close()
 
     def _store(self) -> MetadataStore:
-        from ..backends.lmdb import LmdbStore
+        from ..backends.metadata.lmdb import LmdbStore
 
         own = self.settings.directory
         store = LmdbStore(

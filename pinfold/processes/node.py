@@ -16,11 +16,11 @@ from pathlib import Path
 from threading import Thread
 from typing import Any
 
-from ..backends.bytework import ThreadedByteWork
-from ..backends.dram import DramTier
-from ..backends.remote import RemoteDirectoryStore
-from ..backends.ssd import disk_of_a_node
 from ..backends.tier import ByteTier, FolderTier, Found, TierCorrupt, TierIo, TierLost, TierRefused
+from ..backends.tiers.bytework import ThreadedByteWork
+from ..backends.tiers.dram import DramTier
+from ..backends.tiers.remote import RemoteDirectoryStore
+from ..backends.tiers.ssd import disk_of_a_node
 from ..core.ids import CopyId, NodeName, Peer, Tier
 from ..core.node import Node
 from ..loops.intake import Intake
@@ -150,7 +150,7 @@ class NodeProcess:
             tiers[Tier.SSD] = self._folders[NodeName(self.settings.node.name)] = self._open_disk(data / "ssd")
             stack.callback(self._close, tiers[Tier.SSD])
         if Tier.HBM in rooms:
-            from ..backends.hbm import HbmTier
+            from ..backends.tiers.hbm import HbmTier
 
             tiers[Tier.HBM] = HbmTier(
                 rooms[Tier.HBM].slots, self.settings.node.device, tell_lost=self._end_without_device

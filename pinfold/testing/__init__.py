@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING
 if "pytest" in sys.modules:  # without this, an assertion of the kit fails and does not say what it has seen
     sys.modules["pytest"].register_assert_rewrite(f"{__name__}.tiers")
 
-from ..backends.memory import Fault, MemoryStore
-from ..backends.memory_tier import MemoryTier, PhantomTier
+from ..backends.metadata.memory import Fault, MemoryStore
+from ..backends.tiers.memory_tier import MemoryTier, PhantomTier
 from .bad_stores import BAD_STORES, BadStore, MemoryStoreKit
 from .bad_tiers import BAD_TIERS, BadTier, MemoryTierKit, SsdTierKit
 from .disk import CrashImage, RecordingFiles, crash_images

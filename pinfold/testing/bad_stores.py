@@ -11,8 +11,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, ClassVar, Final, Self
 
 from pinfold.backends.base import MetadataStore, StoreError
-from pinfold.backends.memory import Batch, Fault, MemoryStore
-from pinfold.backends.shapes import decode_key
+from pinfold.backends.metadata.memory import Batch, Fault, MemoryStore
+from pinfold.backends.metadata.shapes import decode_key
 from pinfold.core.driver import Outcome
 from pinfold.core.effects import Write
 from pinfold.core.ids import CopyId, Tier

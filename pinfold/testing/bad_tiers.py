@@ -12,14 +12,14 @@ from typing import Any, Final
 
 from attrs import define, evolve
 
-from pinfold.backends.blockfile import Header, encode
 from pinfold.backends.checksums import checksums
-from pinfold.backends.files import Files
-from pinfold.backends.filetier import Writing, partial_name, published_name
-from pinfold.backends.memory_tier import MemoryTier
-from pinfold.backends.ssd import SsdTier
 from pinfold.backends.tier import ByteTier, FolderTier, Found, ScanReport, TierError, TierFull, TierLost, TierRefused
-from pinfold.backends.volatile import Holding
+from pinfold.backends.tiers.blockfile import Header, encode
+from pinfold.backends.tiers.files import Files
+from pinfold.backends.tiers.filetier import Writing, partial_name, published_name
+from pinfold.backends.tiers.memory_tier import MemoryTier
+from pinfold.backends.tiers.ssd import SsdTier
+from pinfold.backends.tiers.volatile import Holding
 from pinfold.core.commands import Spec
 from pinfold.core.effects import Instance
 from pinfold.core.ids import CopyId, Runs, manifest_hash

@@ -12,8 +12,8 @@ from pathlib import Path
 
 from attrs import define, field
 
-from pinfold.backends.files import Files
 from pinfold.backends.tier import TierIo
+from pinfold.backends.tiers.files import Files
 
 
 @define(frozen=True)

@@ -24,7 +24,7 @@ from typing import Any, Final
 from unittest import SkipTest
 
 from pinfold.backends.base import MetadataStore, ScanInterrupted, StoreClosed, StoreError, StoreFenced, StoreUncertain, StoreUnfit
-from pinfold.backends.memory import Fault
+from pinfold.backends.metadata.memory import Fault
 from pinfold.core.driver import Outcome
 from pinfold.core.ids import CopyId, Tier
 

@@ -485,7 +485,7 @@ class FolderTierConformance(TierConformance):
 
 
 class FileTierConformance(FolderTierConformance):
-    """The conformance suite for subclasses of `backends.filetier.FileTier`, which store one file per copy through `Files`."""
+    """The conformance suite for subclasses of `FileTier`, which store one file per copy through `Files`."""
 
     def open_in(self, directory: Path, files: RecordingFiles | None = None) -> FolderTier:
         """Open the tier in `directory`. If `files` is given, route all changes through it so that crashes can be simulated."""

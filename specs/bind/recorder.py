@@ -15,8 +15,8 @@ from slices import Slice
 from values import States, record
 from world import DURABLE, SPEC, Projection, World, heard, learnt, node_name
 
-from pinfold.backends.bytework import InlineByteWork
-from pinfold.backends.memory import MemoryStore
+from pinfold.backends.metadata.memory import MemoryStore
+from pinfold.backends.tiers.bytework import InlineByteWork
 from pinfold.core import commands, orders, reports, requests
 from pinfold.core.commands import Command
 from pinfold.core.directory.state import RECORD_TYPES

@@ -12,7 +12,7 @@ import torch
 import pinfold
 from pinfold import Key, Layout, LocalCache, Tier
 from pinfold.backends.checksums import checksum
-from pinfold.backends.hbm import HbmTier
+from pinfold.backends.tiers.hbm import HbmTier
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.testing.samples import make_sample
 from pinfold.testing.tiers import TierConformance

@@ -16,8 +16,8 @@ import pytest
 
 import pinfold
 from pinfold.backends.base import StoreError
-from pinfold.backends.memory_tier import MemoryTier
-from pinfold.backends.ssd import SsdTier
+from pinfold.backends.tiers.memory_tier import MemoryTier
+from pinfold.backends.tiers.ssd import SsdTier
 from pinfold.client import Connection
 from pinfold.core.client.calls import GotGroup, PutDone
 from pinfold.core.commands import Unpin
@@ -102,7 +102,7 @@ def test_a_device_that_is_slow_sees_nothing_that_its_caller_writes_later(monkeyp
             go.wait(5)
             seen.append(bytes(data[0]))
 
-    monkeypatch.setitem(sys.modules, "pinfold.backends.hbm", SimpleNamespace(HbmTier=Slow))
+    monkeypatch.setitem(sys.modules, "pinfold.backends.tiers.hbm", SimpleNamespace(HbmTier=Slow))
     with pinfold.LocalCache(dram="1MiB", hbm="1MiB") as cache:
         block = bytearray(b"mine")
         with pytest.raises(pinfold.CallFailed, match="DeadlineReached"):

@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
-from pinfold.backends.bytework import InlineByteWork, ThreadedByteWork
-from pinfold.backends.dram import DramTier
-from pinfold.backends.memory_tier import MemoryTier, PhantomTier
-from pinfold.backends.remote import RemoteDirectoryStore
-from pinfold.backends.ssd import SsdTier
 from pinfold.backends.tier import TierCorrupt, TierError, TierFull, TierIo, TierLost, TierRefused
+from pinfold.backends.tiers.bytework import InlineByteWork, ThreadedByteWork
+from pinfold.backends.tiers.dram import DramTier
+from pinfold.backends.tiers.memory_tier import MemoryTier, PhantomTier
+from pinfold.backends.tiers.remote import RemoteDirectoryStore
+from pinfold.backends.tiers.ssd import SsdTier
 from pinfold.core.commands import Spec
 from pinfold.core.driver import Driver
 from pinfold.core.effects import (
@@ -268,7 +268,7 @@ def test_a_clone_whose_clean_up_fails_says_so(make: Callable[..., Work]) -> None
 
 
 def test_a_large_clone_goes_in_pieces(make: Callable[..., Work], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("pinfold.backends.tierset.CLONE_BYTES_MAX", 250)
+    monkeypatch.setattr("pinfold.backends.tiers.tierset.CLONE_BYTES_MAX", 250)
     source, target = MemoryTier(), _Counting()
     one = make_sample(1, (100,) * 7 + (400,), tier=Tier.DRAM)
     put(source, one)

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from pinfold.backends.bytework import ThreadedByteWork
-from pinfold.backends.memory_tier import MemoryTier
 from pinfold.backends.tier import ByteTier, TierRefused
+from pinfold.backends.tiers.bytework import ThreadedByteWork
+from pinfold.backends.tiers.memory_tier import MemoryTier
 from pinfold.core.commands import Spec
 from pinfold.core.effects import CloneInstance, Instance, LoadBlocks, ReleaseInstance, StoreBlocks
 from pinfold.core.events import BlocksLoaded, BlocksStored, InstanceReleased, WorkFailed

@@ -8,10 +8,10 @@ import threading
 import pytest
 
 from pinfold import Key, Layout, Tier
-from pinfold.backends.bytework import ThreadedByteWork, TierSet
-from pinfold.backends.memory_tier import MemoryTier
-from pinfold.backends.ssd import SsdTier
 from pinfold.backends.tier import TierCorrupt, TierIo
+from pinfold.backends.tiers.bytework import ThreadedByteWork, TierSet
+from pinfold.backends.tiers.memory_tier import MemoryTier
+from pinfold.backends.tiers.ssd import SsdTier
 from pinfold.client.calls import put
 from pinfold.core.effects import CloneInstance, Instance, ListStore, LoadBlocks
 from pinfold.core.events import BlocksLoaded, InstanceCloned, WorkFailed

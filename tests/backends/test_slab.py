@@ -14,9 +14,9 @@ from typing import Any
 import pytest
 from attrs import evolve
 
-from pinfold.backends import slab as slab_module
-from pinfold.backends.dram import DramTier
-from pinfold.backends.slab import Slab
+from pinfold.backends.tiers import slab as slab_module
+from pinfold.backends.tiers.dram import DramTier
+from pinfold.backends.tiers.slab import Slab
 from pinfold.client import nearby
 from pinfold.core.client.calls import GetGroup, GotGroup
 from pinfold.core.effects import Instance

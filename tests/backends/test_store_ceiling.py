@@ -1,4 +1,4 @@
-"""A directory whose store keeps no records (`backends/ceiling.py`): what is written, when, and what a start makes of it."""
+"""A directory whose store keeps no records (`ceiling.py`): what is written, when, and what a start makes of it."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from pinfold.backends.base import StoreFenced, StoreForeign
-from pinfold.backends.ceiling import CeilingStore
-from pinfold.backends.lmdb import LmdbStore
-from pinfold.backends.memory import Fault, MemoryStore
+from pinfold.backends.metadata.ceiling import CeilingStore
+from pinfold.backends.metadata.lmdb import LmdbStore
+from pinfold.backends.metadata.memory import Fault, MemoryStore
 from pinfold.chaos.simulator import plan, run_plan
 from pinfold.chaos.simulator.faults import Later
 from pinfold.core.directory import Directory

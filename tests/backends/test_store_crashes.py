@@ -15,8 +15,8 @@ import lmdb
 import pytest
 
 from pinfold.backends.base import StoreBusy, StoreFull, StoreUncertain
-from pinfold.backends.lmdb import LmdbStore
-from pinfold.backends.ssd import SsdTier
+from pinfold.backends.metadata.lmdb import LmdbStore
+from pinfold.backends.tiers.ssd import SsdTier
 from pinfold.core.driver import Outcome
 from pinfold.testing import KIT_SCHEMA
 from pinfold.testing.records import Small

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from pinfold.backends.base import StoreDamaged, StoreError
-from pinfold.backends.lmdb import TERM_KEY, LmdbStore
+from pinfold.backends.metadata.lmdb import TERM_KEY, LmdbStore
 from pinfold.testing import KIT_SCHEMA
 from pinfold.testing.records import Small
 

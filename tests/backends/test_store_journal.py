@@ -5,9 +5,9 @@ import shutil
 
 import pytest
 
-from pinfold.backends import lmdb_journal
 from pinfold.backends.base import StoreDamaged
-from pinfold.backends.lmdb import LmdbStore
+from pinfold.backends.metadata import lmdb_journal
+from pinfold.backends.metadata.lmdb import LmdbStore
 from pinfold.core.driver import Outcome
 
 SCHEMA = {"rows": tuple}

@@ -12,7 +12,6 @@ from typing import Any
 import lmdb
 import pytest
 
-from pinfold.backends import lmdb_database
 from pinfold.backends.base import (
     ScanInterrupted,
     StoreBusy,
@@ -24,9 +23,10 @@ from pinfold.backends.base import (
     StoreMissing,
     StoreVersion,
 )
-from pinfold.backends.lmdb import IDENTITY_KEY, LmdbStore
-from pinfold.backends.memory import Fault
-from pinfold.backends.records import seal
+from pinfold.backends.metadata import lmdb_database
+from pinfold.backends.metadata.lmdb import IDENTITY_KEY, LmdbStore
+from pinfold.backends.metadata.memory import Fault
+from pinfold.backends.metadata.records import seal
 from pinfold.core.driver import Outcome
 from pinfold.testing import KIT_SCHEMA, StoreConformance
 from pinfold.testing.records import Small

@@ -3,7 +3,7 @@
 import pytest
 
 from pinfold.backends.base import StoreClosed, StoreFull, StoreUncertain
-from pinfold.backends.memory import Fault, MemoryStore
+from pinfold.backends.metadata.memory import Fault, MemoryStore
 from pinfold.core.driver import Outcome
 from pinfold.testing import KIT_SCHEMA, MemoryStoreKit
 from pinfold.testing.records import Small

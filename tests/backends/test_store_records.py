@@ -14,8 +14,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pinfold.backends.base import StoreDamaged, StoreUnfit, StoreVersion
-from pinfold.backends.records import RECORD_BYTES_MAX, RecordCodec, seal, unseal
-from pinfold.backends.shapes import Shapes, decode_key, encode_key
+from pinfold.backends.metadata.records import RECORD_BYTES_MAX, RecordCodec, seal, unseal
+from pinfold.backends.metadata.shapes import Shapes, decode_key, encode_key
 from pinfold.core.directory.state import FORMAT, RECORD_TYPES
 from pinfold.testing.records import DURABLE, KEYS, KIT_SCHEMA, SAMPLES, Small
 

@@ -6,7 +6,7 @@ from contextlib import contextmanager, nullcontext
 import pytest
 
 from examples.sqlite_store import SqliteStore
-from pinfold.backends.memory import Fault
+from pinfold.backends.metadata.memory import Fault
 from pinfold.testing import StoreConformance
 
 

@@ -14,9 +14,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pinfold.backends import checksums as sums
-from pinfold.backends.dram import DramTier
-from pinfold.backends.memory_tier import PhantomTier
 from pinfold.backends.tier import ByteTier, TierLost, TierRefused, runs
+from pinfold.backends.tiers.dram import DramTier
+from pinfold.backends.tiers.memory_tier import PhantomTier
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.ids import Runs, Tier
 from pinfold.testing.samples import Sample, make_sample

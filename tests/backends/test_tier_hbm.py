@@ -13,10 +13,10 @@ pytest.importorskip("torch")
 
 import torch
 
-from pinfold.backends import hbm
-from pinfold.backends.bytework import ThreadedByteWork
-from pinfold.backends.hbm import AtOnce, HbmTier
 from pinfold.backends.tier import ByteTier, TierCorrupt, TierFull, TierIo, TierLost
+from pinfold.backends.tiers import hbm
+from pinfold.backends.tiers.bytework import ThreadedByteWork
+from pinfold.backends.tiers.hbm import AtOnce, HbmTier
 from pinfold.core.effects import ReleaseInstance, StoreBlocks
 from pinfold.core.events import BlocksStored, InstanceReleased, WorkFailed
 from pinfold.core.ids import Tier

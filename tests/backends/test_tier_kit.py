@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from pinfold.backends.ssd import SsdTier
 from pinfold.backends.tier import FolderTier
+from pinfold.backends.tiers.ssd import SsdTier
 from pinfold.testing.bad_tiers import BAD_TIERS, BadTier, MemoryTierKit, SsdTierKit
 from pinfold.testing.tiers import FolderTierConformance, kit_tests, run_kit
 
@@ -40,7 +40,7 @@ def test_every_test_of_the_kit_has_a_bad_tier(kit: type[MemoryTierKit] | type[Ss
 def test_under_pytest_a_failure_of_the_kit_shows_what_it_has_seen(tmp_path: Path) -> None:
     (tmp_path / "test_mine.py").write_text(
         "from pinfold.testing import MemoryTierKit\n"
-        "from pinfold.backends.memory_tier import MemoryTier\n"
+        "from pinfold.backends.tiers.memory_tier import MemoryTier\n"
         "class Forgetful(MemoryTier):\n    def copies(self, sought=()): return ()\n"
         "class TestMine(MemoryTierKit):\n    make = Forgetful\n"
     )

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from pinfold.backends import blockfile, filetier
-from pinfold.backends.remote import RemoteDirectoryStore
-from pinfold.backends.ssd import SsdTier
 from pinfold.backends.tier import ByteTier, FolderTier, TierFull, TierLost, TierRefused
+from pinfold.backends.tiers import blockfile, filetier
+from pinfold.backends.tiers.remote import RemoteDirectoryStore
+from pinfold.backends.tiers.ssd import SsdTier
 from pinfold.core.effects import Instance
 from pinfold.core.ids import CopyId, Tier
 from pinfold.testing.disk import RecordingFiles
@@ -118,7 +118,7 @@ def test_a_store_and_an_ssd_tier_have_the_same_files(tmp_path: Path) -> None:
 CHILD = """
 import sys
 from pathlib import Path
-from pinfold.backends.remote import RemoteDirectoryStore
+from pinfold.backends.tiers.remote import RemoteDirectoryStore
 from pinfold.backends.tier import TierLost
 from pinfold.testing.samples import make_sample
 from pinfold.testing.tiers import TierConformance

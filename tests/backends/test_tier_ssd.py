@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 from attrs import evolve
 
-from pinfold.backends import blockfile
-from pinfold.backends.files import Files
-from pinfold.backends.filetier import parse_name, published_name
-from pinfold.backends.ssd import SsdTier
 from pinfold.backends.tier import TierCorrupt, TierFull, TierIo, TierLost, TierRefused
+from pinfold.backends.tiers import blockfile
+from pinfold.backends.tiers.files import Files
+from pinfold.backends.tiers.filetier import parse_name, published_name
+from pinfold.backends.tiers.ssd import SsdTier
 from pinfold.core.ids import CopyId, manifest_hash
 from pinfold.testing.bad_tiers import SsdTierKit
 from pinfold.testing.samples import make_sample
@@ -310,8 +310,8 @@ def test_a_group_of_no_blocks_is_kept_too(tmp_path: Path) -> None:
 CHILD = """
 import os, signal, sys
 from pathlib import Path
-from pinfold.backends.files import Files
-from pinfold.backends.ssd import SsdTier
+from pinfold.backends.tiers.files import Files
+from pinfold.backends.tiers.ssd import SsdTier
 from pinfold.testing.samples import make_sample
 
 last, steps = int(sys.argv[2]), 0

@@ -5,7 +5,7 @@ from __future__ import annotations
 import zlib
 from typing import Any
 
-from pinfold.backends.memory_tier import MemoryTier
+from pinfold.backends.tiers.memory_tier import MemoryTier
 from pinfold.core import answers as a
 from pinfold.core import commands as c
 from pinfold.core.client import Client

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from pinfold.backends.bytework import ThreadedByteWork
-from pinfold.backends.ssd import SsdTier
+from pinfold.backends.tiers.bytework import ThreadedByteWork
+from pinfold.backends.tiers.ssd import SsdTier
 from pinfold.core import events, node, orders, requests
 from pinfold.core.evolve import evolve
 from pinfold.core.node import freeing, guards, jobs, tiers

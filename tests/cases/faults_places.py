@@ -14,9 +14,11 @@ import lmdb
 import pytest
 import zmq
 
-from pinfold.backends import bytework, filetier, lmdb_database, locks
+from pinfold.backends import locks
 from pinfold.backends.base import StoreFull
+from pinfold.backends.metadata import lmdb_database
 from pinfold.backends.tier import TierFull
+from pinfold.backends.tiers import bytework, filetier
 from pinfold.core import client, directory, events, ids, node, orders, reports
 from pinfold.core.client import pacing
 from pinfold.core.directory import membership

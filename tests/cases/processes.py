@@ -6,9 +6,9 @@ import sys
 from contextlib import ExitStack
 from typing import Any
 
-from pinfold.backends import lmdb_database
 from pinfold.backends.base import StoreError
-from pinfold.backends.lmdb import LmdbStore
+from pinfold.backends.metadata import lmdb_database
+from pinfold.backends.metadata.lmdb import LmdbStore
 from pinfold.core.driver import Outcome
 from pinfold.testing.records import KIT_SCHEMA, Small
 

@@ -2,9 +2,9 @@
 
 from pathlib import Path
 
-from pinfold.backends.bytework import InlineByteWork
-from pinfold.backends.filetier import published_name
-from pinfold.backends.ssd import SsdTier
+from pinfold.backends.tiers.bytework import InlineByteWork
+from pinfold.backends.tiers.filetier import published_name
+from pinfold.backends.tiers.ssd import SsdTier
 from pinfold.core import events, orders, reports
 from pinfold.core.effects import Instance, LoadBlocks
 from pinfold.core.ids import CopyId, Reason, Tier, manifest_hash

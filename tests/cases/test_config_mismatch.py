@@ -8,8 +8,8 @@ from pathlib import Path
 import attrs
 import pytest
 
-from pinfold.backends.dram import DramTier
 from pinfold.backends.tier import TierRefused
+from pinfold.backends.tiers.dram import DramTier
 from pinfold.core import commands as c
 from pinfold.core import reports, requests
 from pinfold.core.answers import Exists

@@ -5,7 +5,7 @@ import random
 import pytest
 
 from pinfold.backends.base import StoreFenced
-from pinfold.backends.memory import MemoryStore
+from pinfold.backends.metadata.memory import MemoryStore
 from pinfold.core import commands as c
 from pinfold.core import events, orders, reports, requests
 from pinfold.core.answers import Created, Exists, Joined, SessionClosed

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from pinfold.backends.base import ScanInterrupted, StoreBusy, StoreClosed, StoreFull
-from pinfold.backends.lmdb import LmdbStore
+from pinfold.backends.metadata.lmdb import LmdbStore
 from pinfold.core.driver import Outcome
 from pinfold.testing import KIT_SCHEMA
 from tests.cases.processes import BATCH, rows

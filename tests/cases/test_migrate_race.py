@@ -5,9 +5,9 @@ from pathlib import Path
 
 from attrs import evolve
 
-from pinfold.backends.blockfile import geometry
-from pinfold.backends.ssd import SsdTier
 from pinfold.backends.tier import TierFull
+from pinfold.backends.tiers.blockfile import geometry
+from pinfold.backends.tiers.ssd import SsdTier
 from pinfold.core import commands as c
 from pinfold.core import orders, reports, requests
 from pinfold.core.effects import CloneInstance, LoadBlocks, ReleaseInstance, StoreBlocks, Transfer, VerifyInstance

@@ -3,7 +3,7 @@
 import sys
 from collections.abc import Callable
 
-from pinfold.backends.memory_tier import MemoryTier
+from pinfold.backends.tiers.memory_tier import MemoryTier
 from pinfold.core import commands as c
 from pinfold.core import orders, reports
 from pinfold.core.answers import EvictAccepted, MoveAccepted

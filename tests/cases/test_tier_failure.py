@@ -4,10 +4,10 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from pinfold.backends.filetier import published_name
-from pinfold.backends.memory_tier import MemoryTier
-from pinfold.backends.ssd import SsdTier
 from pinfold.backends.tier import TierIo
+from pinfold.backends.tiers.filetier import published_name
+from pinfold.backends.tiers.memory_tier import MemoryTier
+from pinfold.backends.tiers.ssd import SsdTier
 from pinfold.core import answers as a
 from pinfold.core import commands as c
 from pinfold.core import requests

@@ -5,8 +5,8 @@ import threading
 import weakref
 from itertools import permutations
 
-from pinfold.backends.bytework import ThreadedByteWork
-from pinfold.backends.memory_tier import MemoryTier
+from pinfold.backends.tiers.bytework import ThreadedByteWork
+from pinfold.backends.tiers.memory_tier import MemoryTier
 from pinfold.core import events, orders, reports, requests
 from pinfold.core.effects import LoadBlocks, ReleaseInstance, StoreBlocks, VerifyInstance
 from pinfold.core.errors import Refusal

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from pinfold.backends.bytework import InlineByteWork
-from pinfold.backends.memory import MemoryStore
-from pinfold.backends.memory_tier import MemoryTier
+from pinfold.backends.metadata.memory import MemoryStore
+from pinfold.backends.tiers.bytework import InlineByteWork
+from pinfold.backends.tiers.memory_tier import MemoryTier
 from pinfold.core.answers import Answered
 from pinfold.core.directory import Directory
 from pinfold.core.directory.state import RECORD_TYPES, DirectoryConfig

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from pinfold.backends.lmdb import LmdbStore
+from pinfold.backends.metadata.lmdb import LmdbStore
 from pinfold.core import effects
 from pinfold.core.directory import Directory, restoring
 from pinfold.core.directory.state import FORMAT, RECORD_TYPES

@@ -13,7 +13,7 @@ import pytest
 import zmq
 
 from pinfold import processes
-from pinfold.backends.lmdb import LmdbStore
+from pinfold.backends.metadata.lmdb import LmdbStore
 from pinfold.client import Connection, connect
 from pinfold.client.loop import CallFailed
 from pinfold.core.client.calls import AskNode, GotGroup

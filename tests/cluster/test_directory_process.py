@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from pinfold.backends.memory import Fault, MemoryStore
+from pinfold.backends.metadata.memory import Fault, MemoryStore
 from pinfold.core import answers, commands, orders, reports
 from pinfold.core.commands import Command
 from pinfold.core.directory.state import RECORD_TYPES

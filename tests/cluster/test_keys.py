@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 import pinfold
-from pinfold.backends.slab import Slab
+from pinfold.backends.tiers.slab import Slab
 from pinfold.cli.look import _status_lines
 from pinfold.core import commands, orders, reports, requests
 from pinfold.core.answers import Route, StatusReport

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from pinfold.backends.lmdb_place import DATA_NAME
+from pinfold.backends.metadata.lmdb_place import DATA_NAME
 from pinfold.client import Connection, connect
 from pinfold.client.loop import CallFailed
 from pinfold.core.answers import Described

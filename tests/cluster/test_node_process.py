@@ -15,10 +15,10 @@ from typing import Any
 
 import pytest
 
-from pinfold.backends.bytework import ThreadedByteWork
-from pinfold.backends.files import Files
-from pinfold.backends.memory_tier import MemoryTier
 from pinfold.backends.tier import ByteTier, TierCorrupt, TierIo, TierLost, TierRefused
+from pinfold.backends.tiers.bytework import ThreadedByteWork
+from pinfold.backends.tiers.files import Files
+from pinfold.backends.tiers.memory_tier import MemoryTier
 from pinfold.core import orders
 from pinfold.core.effects import Instance, ReleaseInstance
 from pinfold.core.ids import CopyId, NodeName, Peer, Tier
@@ -317,7 +317,7 @@ def test_a_process_takes_all_descriptors_that_it_may_have() -> None:
 
 def test_a_node_ends_with_its_device(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Only another process can use it again. What is in memory alone is written down first."""
-    hbm = pytest.importorskip("pinfold.backends.hbm", exc_type=TierRefused)
+    hbm = pytest.importorskip("pinfold.backends.tiers.hbm", exc_type=TierRefused)
 
     def fail(*_: object) -> None:
         raise RuntimeError("CUDA error: an illegal memory access was encountered")

@@ -12,13 +12,13 @@ from unittest.mock import Mock
 import pytest
 
 import pinfold
-from pinfold.backends import fence
 from pinfold.backends.base import StoreCopied, StoreFull
-from pinfold.backends.filetier import published_name
-from pinfold.backends.lmdb import LmdbStore
-from pinfold.backends.remote import RemoteDirectoryStore
+from pinfold.backends.metadata.lmdb import LmdbStore
 from pinfold.backends.tier import TierIo
-from pinfold.backends.tierset import TierSet
+from pinfold.backends.tiers import fence
+from pinfold.backends.tiers.filetier import published_name
+from pinfold.backends.tiers.remote import RemoteDirectoryStore
+from pinfold.backends.tiers.tierset import TierSet
 from pinfold.core.directory import Directory, restoring
 from pinfold.core.directory.state import FORMAT, RECORD_TYPES, DirectoryConfig
 from pinfold.core.effects import Instance, ListStore, ReleaseInstance

@@ -7,7 +7,7 @@ from attrs import evolve
 
 from pinfold.backends.base import StoreMissing
 from pinfold.backends.checksums import checksums
-from pinfold.backends.remote import RemoteDirectoryStore
+from pinfold.backends.tiers.remote import RemoteDirectoryStore
 from pinfold.core.agreement import Finding, audit
 from pinfold.core.answers import Located, PrefixPinned
 from pinfold.core.client.calls import Ask, Do, Done, PutGroup

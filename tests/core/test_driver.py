@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from pinfold.backends.memory import Fault, MemoryStore
+from pinfold.backends.metadata.memory import Fault, MemoryStore
 from pinfold.core.driver import Driver, TermEnded
 from pinfold.core.effects import Instance, Ready, ReleaseInstance, Reply, Send
 from pinfold.core.ids import CopyId, Peer, Tier

@@ -2,7 +2,7 @@
 
 import pytest
 
-from pinfold.backends.memory import Fault
+from pinfold.backends.metadata.memory import Fault
 from pinfold.core import answers as a
 from pinfold.core import commands as c
 from pinfold.core import orders

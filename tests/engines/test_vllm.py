@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from pinfold import CallFailed, Connection, Key, Layout, connect
-from pinfold.backends.runfiles import parse_link
+from pinfold.backends.tiers.runfiles import parse_link
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from tests.engines.forked import engine, prompt_of
 from tests.running import until

@@ -15,8 +15,8 @@ from click.testing import CliRunner
 from benchmarks.failover import BLOCK, Load, await_standby, command, fail_over, key_of
 from pinfold import CallFailed, connect
 from pinfold.backends.base import StoreCopied, StoreFull
-from pinfold.backends.lmdb import LmdbStore
 from pinfold.backends.metadata.etcd import EtcdStore
+from pinfold.backends.metadata.lmdb import LmdbStore
 from pinfold.cli.root import root
 from pinfold.cli.shared import Given
 from pinfold.core.directory.state import RECORD_TYPES

@@ -13,11 +13,11 @@ from pathlib import Path
 import pytest
 
 from pinfold.backends import base
-from pinfold.backends.ceiling import CeilingStore
-from pinfold.backends.memory import Fault
 from pinfold.backends.metadata import etcd_client, etcd_journal
+from pinfold.backends.metadata.ceiling import CeilingStore
 from pinfold.backends.metadata.etcd import EtcdStore, replace
-from pinfold.backends.records import RecordCodec
+from pinfold.backends.metadata.memory import Fault
+from pinfold.backends.metadata.records import RecordCodec
 from pinfold.core.directory.state import RECORD_TYPES, Meta
 from pinfold.core.driver import Outcome
 from pinfold.core.effects import META

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from pinfold.backends.base import StoreFenced
-from pinfold.backends.memory import Fault, MemoryStore
+from pinfold.backends.metadata.memory import Fault, MemoryStore
 from pinfold.core import commands, reports
 from pinfold.core.directory.state import RECORD_TYPES, Hold
 from pinfold.core.driver import Driver

@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 
 from pinfold import Key, Layout, Spec
-from pinfold.backends.dram import DramTier
+from pinfold.backends.tiers.dram import DramTier
 from pinfold.core.answers import Route
 from pinfold.core.client import Client
 from pinfold.core.client.calls import Call, ReadRoute

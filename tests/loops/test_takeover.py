@@ -7,7 +7,7 @@ from threading import Semaphore
 import pytest
 
 from pinfold.backends.base import StoreFenced
-from pinfold.backends.memory import Fault, MemoryStore
+from pinfold.backends.metadata.memory import Fault, MemoryStore
 from pinfold.chaos.simulator.shape import Shape
 from pinfold.chaos.simulator.trace import Trace
 from pinfold.chaos.simulator.world import World

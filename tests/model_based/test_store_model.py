@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 
 from pinfold.backends.base import MetadataStore, StoreClosed, StoreError, StoreFenced, StoreUncertain, StoreUnfit
-from pinfold.backends.lmdb import LmdbStore
-from pinfold.backends.memory import Fault
+from pinfold.backends.metadata.lmdb import LmdbStore
+from pinfold.backends.metadata.memory import Fault
 from pinfold.chaos.simulator.shape import Chance
 from pinfold.core.driver import Outcome
 from pinfold.core.ids import CopyId, Tier

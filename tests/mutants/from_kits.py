@@ -9,9 +9,9 @@ from contextlib import contextmanager
 
 import pytest
 
-from pinfold.backends.memory import MemoryStore
-from pinfold.backends.memory_tier import MemoryTier
-from pinfold.backends.ssd import SsdTier
+from pinfold.backends.metadata.memory import MemoryStore
+from pinfold.backends.tiers.memory_tier import MemoryTier
+from pinfold.backends.tiers.ssd import SsdTier
 from pinfold.testing import BAD_STORES, MemoryStoreKit
 from pinfold.testing.bad_tiers import BAD_TIERS, BadTier, MemoryTierKit, SsdTierKit
 from tests.cases.switches import everywhere

@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 from attrs import evolve
 
-from pinfold.backends.memory import Fault
+from pinfold.backends.metadata.memory import Fault
 from pinfold.cli.look import _speed_lines
 from pinfold.client import CallFailed, Connection, connect
 from pinfold.core import commands, orders, reports

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from pinfold.backends.bytework import ThreadedByteWork
-from pinfold.backends.memory_tier import PhantomTier
+from pinfold.backends.tiers.bytework import ThreadedByteWork
+from pinfold.backends.tiers.memory_tier import PhantomTier
 from pinfold.chaos.simulator.model import CLIENTS, GROUPS, SPECS, Run
 from pinfold.chaos.simulator.shape import DIRECTORY, Shape
 from pinfold.core.client.calls import GetGroup

@@ -14,7 +14,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from pinfold import CallFailed, Key, Layout, LocalCache
-from pinfold.backends.ssd import SsdTier
+from pinfold.backends.tiers.ssd import SsdTier
 from pinfold.chaos.simulator.model import CLIENTS, SPECS, Run
 from pinfold.chaos.simulator.shape import Shape
 from pinfold.core import commands

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from pinfold.backends.memory import MemoryStore
-from pinfold.backends.ssd import disk_of_a_node
+from pinfold.backends.metadata.memory import MemoryStore
+from pinfold.backends.tiers.ssd import disk_of_a_node
 from pinfold.core.directory.policies import POLICIES, lru
 from pinfold.core.directory.state import RECORD_TYPES
 from pinfold.core.events import Tick

@@ -70,8 +70,8 @@ LIGHT = {"attr", "attrs"}
 # A library whose one module is a family: click is the grammar of the command line, and the command line is many commands.
 # What is not in that folder stays free of it.
 FAMILIES = {
-    "vllm": "pinfold/engines/vllm/", "click": "pinfold/cli/", "numpy": ("backends/dram.py", "backends/checksums.py"),
-    "torch": ("backends/hbm.py", "backends/tensors.py", "pinfold/engines/"),
+    "vllm": "pinfold/engines/vllm/", "click": "pinfold/cli/", "numpy": ("backends/tiers/dram.py", "backends/checksums.py"),
+    "torch": ("backends/tiers/hbm.py", "backends/tensors.py", "pinfold/engines/"),
 }  # fmt: skip
 
 # A distribution whose import name is another one.

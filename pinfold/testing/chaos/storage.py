@@ -31,7 +31,7 @@ class StorageFaults:
         for call in (*TRANSFERS, *METADATA):
             setattr(os, call, self._wrap(call, getattr(os, call)))
         with suppress(ImportError):
-            from ...backends.lmdb_database import Database
+            from ...backends.metadata.lmdb_database import Database
 
             commit = Database.write
 

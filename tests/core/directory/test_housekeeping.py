@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from pinfold.backends.memory import MemoryStore
+from pinfold.backends.metadata.memory import MemoryStore
 from pinfold.core import commands as c
 from pinfold.core import orders
 from pinfold.core.directory import Directory

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from pinfold.backends.base import StoreVersion
-from pinfold.backends.lmdb import LmdbStore
+from pinfold.backends.metadata.lmdb import LmdbStore
 from pinfold.core import commands as c
 from pinfold.core.directory import Directory
 from pinfold.core.directory.invariants import check_progress

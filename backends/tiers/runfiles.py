@@ -18,9 +18,9 @@ from typing import Final
 
 from attrs import define, field
 
+from ..tier import TierError, TierIo
 from .blockfile import ALIGN_BYTES
 from .files import Files, mapping
-from .tier import TierError, TierIo
 
 _LINK: Final = re.compile(r"(c[\d.]+)@(\d+)\+(\d+)(\.blocks\d*)")
 _OPEN_RUN: Final = re.compile(r"run-[0-9a-f]{16}\.part")

@@ -15,9 +15,9 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Final, Protocol, runtime_checkable
 
-from ..core.effects import Instance
+from ...core.effects import Instance
+from ..tier import TierIo
 from .files import FILE_MODE, MARK_NAME, mapping
-from .tier import TierIo
 
 PREFIX: Final = "fence."
 

@@ -19,10 +19,10 @@ from collections.abc import Iterator, Sequence
 from enum import Enum
 from typing import Any, Self
 
-from ..core.driver import Outcome
-from ..core.effects import Write
-from ..core.plain import Plain
-from .base import MetadataStore, StoreClosed, StoreError, StoreFenced, StoreFull, StoreIdentity, StoreUncertain
+from ...core.driver import Outcome
+from ...core.effects import Write
+from ...core.plain import Plain
+from ..base import MetadataStore, StoreClosed, StoreError, StoreFenced, StoreFull, StoreIdentity, StoreUncertain
 from .shapes import Schema, Shapes, decode_key
 
 Batch = tuple[tuple[str, bytes, Plain], ...]

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from ..core.effects import Instance
-from ..core.ids import CopyId
+from ...core.effects import Instance
+from ...core.ids import CopyId
+from ..tier import TierFull, TierLost
 from . import fence
 from .files import Files
 from .filetier import FileTier, parse_name
-from .tier import TierFull, TierLost
 
 
 class RemoteDirectoryStore(FileTier):

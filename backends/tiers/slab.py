@@ -23,10 +23,10 @@ from typing import Final
 
 from attrs import define
 
-from ..core.commands import Spec
-from ..core.effects import Instance
-from ..core.ids import SLOT_BYTES, CopyId, GroupId, NodeName, Runs
-from .checksums import NAMES
+from ...core.commands import Spec
+from ...core.effects import Instance
+from ...core.ids import SLOT_BYTES, CopyId, GroupId, NodeName, Runs
+from ..checksums import NAMES
 
 _MAGIC: Final = b"pinslab2"
 _HEAD: Final = struct.Struct("<8s2Q64p")

@@ -18,11 +18,11 @@ from typing import Any, Final
 
 from attrs import frozen
 
-from ..core.directory.state import OWN, Meta, Restored
-from ..core.driver import Outcome
-from ..core.effects import MARKS, META, PURGES, RESTORED, Write
-from ..core.evolve import evolve
-from .base import MetadataStore, StoreForeign, StoreIdentity
+from ...core.directory.state import OWN, Meta, Restored
+from ...core.driver import Outcome
+from ...core.effects import MARKS, META, PURGES, RESTORED, Write
+from ...core.evolve import evolve
+from ..base import MetadataStore, StoreForeign, StoreIdentity
 
 AHEAD: Final = 2**18
 """How far the first ceiling of a term is above its beginning. Each later one is at least as far ahead, and as far again as the

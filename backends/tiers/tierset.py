@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import nullcontext, suppress
 from typing import Any, Final
 
-from ..core.effects import (
+from ...core.effects import (
     CloneInstance,
     Instance,
     ListStore,
@@ -16,7 +16,7 @@ from ..core.effects import (
     Transfer,
     VerifyInstance,
 )
-from ..core.events import (
+from ...core.events import (
     BlocksLoaded,
     BlocksStored,
     Completion,
@@ -26,10 +26,10 @@ from ..core.events import (
     StoreListed,
     WorkFailed,
 )
-from ..core.ids import NO_COPY, CopyId, NodeName, Tier, manifest_hash
-from ..core.reports import Condition, InventoryEntry
+from ...core.ids import NO_COPY, CopyId, NodeName, Tier, manifest_hash
+from ...core.reports import Condition, InventoryEntry
+from ..tier import ByteTier, TierCorrupt, TierError, TierLost, TierRefused, runs
 from .fence import FencedStore
-from .tier import ByteTier, TierCorrupt, TierError, TierLost, TierRefused, runs
 from .volatile import VolatileTier
 
 CLONE_BYTES_MAX: Final = 8 << 20

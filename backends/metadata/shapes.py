@@ -13,9 +13,9 @@ from typing import Any, Final
 
 import attrs
 
-from ..core import plain
-from ..core.plain import Convert, Plain, PlainError
-from .base import StoreDamaged, StoreUnfit, StoreVersion
+from ...core import plain
+from ...core.plain import Convert, Plain, PlainError
+from ..base import StoreDamaged, StoreUnfit, StoreVersion
 
 Key = str | bytes | int | tuple[int, ...]
 Schema = Mapping[str, Any]

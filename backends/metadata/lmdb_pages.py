@@ -20,7 +20,7 @@ from typing import BinaryIO, Final
 
 from attrs import define
 
-from .base import StoreDamaged, StoreForeign, StoreVersion
+from ..base import StoreDamaged, StoreForeign, StoreVersion
 from .lmdb_place import from_os_error
 
 LMDB_FORMATS: Final = {1: "0.9", 2: "1.0", 3: "1.0"}

@@ -8,12 +8,12 @@ from typing import Any
 
 from attrs import define
 
-from ..core.commands import Spec
-from ..core.effects import Instance
-from ..core.ids import CopyId, Runs, manifest_hash
-from ..core.requests import Payload
-from .checksums import checksum
-from .tier import (
+from ...core.commands import Spec
+from ...core.effects import Instance
+from ...core.ids import CopyId, Runs, manifest_hash
+from ...core.requests import Payload
+from ..checksums import checksum
+from ..tier import (
     Found,
     ScanReport,
     SlotLedger,

@@ -13,8 +13,8 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from ..core.driver import Outcome
-from .base import (
+from ...core.driver import Outcome
+from ..base import (
     ScanInterrupted,
     StoreBusy,
     StoreClosed,

@@ -18,8 +18,8 @@ from pathlib import Path
 from threading import Lock
 from typing import Final
 
-from .locks import LockHeld, WriterLock
-from .tier import TierCorrupt, TierError, TierFull, TierIo, TierLost, TierRefused
+from ..locks import LockHeld, WriterLock
+from ..tier import TierCorrupt, TierError, TierFull, TierIo, TierLost, TierRefused
 
 NO_ROOM: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 MARK_NAME: Final = "mark"

@@ -27,10 +27,10 @@ from typing import Any, Final
 
 from attrs import define
 
-from ..core.commands import Spec
-from ..core.ids import CopyId, manifest_hash
-from ..core.plain import INT_MAX, PlainError, pack, unpack
-from .tier import TierCorrupt, TierRefused
+from ...core.commands import Spec
+from ...core.ids import CopyId, manifest_hash
+from ...core.plain import INT_MAX, PlainError, pack, unpack
+from ..tier import TierCorrupt, TierRefused
 
 MAGIC: Final = b"pinfold\n"
 VERSION: Final = 2

@@ -19,7 +19,7 @@ from typing import Final
 
 import attrs
 
-from .base import (
+from ..base import (
     STORE_FORMAT,
     StoreBusy,
     StoreDamaged,
@@ -31,7 +31,7 @@ from .base import (
     StoreMissing,
     StoreVersion,
 )
-from .locks import LockHeld, WriterLock
+from ..locks import LockHeld, WriterLock
 
 LOCK_NAME: Final = "pinfold.lock"
 DATA_NAME: Final = "data.mdb"

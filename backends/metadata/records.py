@@ -11,15 +11,15 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Final
 from zlib import crc32
 
-from ..core import plain
-from ..core.directory.state import RECORD_TYPES
-from ..core.plain import Plain, PlainError
-from .base import StoreDamaged, StoreLibraryMissing, StoreUnfit, StoreVersion
+from ...core import plain
+from ...core.directory.state import RECORD_TYPES
+from ...core.plain import Plain, PlainError
+from ..base import StoreDamaged, StoreLibraryMissing, StoreUnfit, StoreVersion
 from .shapes import KEY_BYTES_MAX, Key, Schema, Shapes, show
 
 try:
-    from ..packing import Packer as Packer
-    from ..packing import unpacked
+    from ...packing import Packer as Packer
+    from ...packing import unpacked
 except ImportError:
     raise StoreLibraryMissing("stored records need msgspec, which is not installed: pip install 'pinfold[server]'") from None
 

@@ -19,19 +19,19 @@ from itertools import accumulate, pairwise
 from threading import Lock
 from typing import Any, Final, Protocol
 
-from ..core.commands import Spec
-from ..core.effects import Instance
-from ..core.ids import SLOT_BYTES, CopyId, GroupId, Runs
-from ..core.requests import Payload
-from .checksums import ON_DEVICE, dot_weights, of_slot_sums
+from ...core.commands import Spec
+from ...core.effects import Instance
+from ...core.ids import SLOT_BYTES, CopyId, GroupId, Runs
+from ...core.requests import Payload
+from ..checksums import ON_DEVICE, dot_weights, of_slot_sums
+from ..tier import DeviceBuffer, TierFull, TierIo, TierLost, TierRefused, check_blocks
 from .slab import Piece, Pieces, joined, pieces_of
-from .tier import DeviceBuffer, TierFull, TierIo, TierLost, TierRefused, check_blocks
 from .volatile import Holding, VolatileTier
 
 try:
     import torch
 
-    from .tensors import Streams, pack, scatter, split
+    from ..tensors import Streams, pack, scatter, split
 except ImportError:
     raise TierRefused("an HBM tier needs torch, which is not installed: pip install 'pinfold[torch]'") from None
 

@@ -19,7 +19,7 @@ from typing import Final
 
 from attrs import define, field
 
-from ..core.effects import (
+from ...core.effects import (
     CloneInstance,
     Instance,
     ListStore,
@@ -29,13 +29,13 @@ from ..core.effects import (
     Transfer,
     VerifyInstance,
 )
-from ..core.events import (
+from ...core.events import (
     Completion,
     WorkFailed,
 )
-from ..core.ids import CopyId, NodeName, Reason, Tier
+from ...core.ids import CopyId, NodeName, Reason, Tier
+from ..tier import ByteTier, TierRefused
 from .memory_tier import PhantomTier
-from .tier import ByteTier, TierRefused
 from .tierset import TierSet as TierSet
 from .tierset import copies_of as copies_of
 from .tierset import subject as subject

@@ -7,11 +7,11 @@ from typing import Any, Final
 
 from attrs import define
 
-from ..core.commands import Spec
-from ..core.effects import Instance
-from ..core.ids import CopyId, Runs
-from ..core.requests import Payload
-from .tier import ScanReport, TierError, TierFull, TierIo, TierRefused, check_blocks
+from ...core.commands import Spec
+from ...core.effects import Instance
+from ...core.ids import CopyId, Runs
+from ...core.requests import Payload
+from ..tier import ScanReport, TierError, TierFull, TierIo, TierRefused, check_blocks
 from .volatile import Holding, VolatileTier
 
 OPERATIONS: Final = ("write", "verify", "load", "release", "scan", "copies")

@@ -12,7 +12,7 @@ from heapq import merge
 from itertools import chain
 from typing import Final
 
-from .base import StoreDamaged
+from ..base import StoreDamaged
 from .lmdb_database import Batch, Database
 from .records import Packer, seal, unseal
 

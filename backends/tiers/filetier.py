@@ -14,14 +14,12 @@ from typing import Final
 
 from attrs import define
 
-from ..core.commands import Spec
-from ..core.effects import Instance
-from ..core.ids import CopyId, manifest_hash
-from ..core.requests import Payload
-from .blockfile import ALIGN_BYTES, PREAMBLE_BYTES, VERSION, Geometry, Header, decode, encode, geometry, header_bytes
-from .checksums import checksum
-from .files import MARK_NAME, Files
-from .tier import (
+from ...core.commands import Spec
+from ...core.effects import Instance
+from ...core.ids import CopyId, manifest_hash
+from ...core.requests import Payload
+from ..checksums import checksum
+from ..tier import (
     Damage,
     Found,
     ScanReport,
@@ -37,6 +35,8 @@ from .tier import (
     runs,
     same_bytes,
 )
+from .blockfile import ALIGN_BYTES, PREAMBLE_BYTES, VERSION, Geometry, Header, decode, encode, geometry, header_bytes
+from .files import MARK_NAME, Files
 
 RUN_BYTES_MAX: Final = 8 << 20
 """Neighbouring blocks are read in one go up to here; it bounds the memory of a verification."""

@@ -19,12 +19,12 @@ from weakref import WeakSet
 
 import numpy
 
-from ..core.commands import Spec
-from ..core.effects import Instance
-from ..core.ids import SLOT_BYTES, CopyId, NodeName, Runs
-from ..core.requests import Payload
+from ...core.commands import Spec
+from ...core.effects import Instance
+from ...core.ids import SLOT_BYTES, CopyId, NodeName, Runs
+from ...core.requests import Payload
+from ..tier import TierIo, TierRefused
 from .slab import Pieces, joined, make, pieces_of
-from .tier import TierIo, TierRefused
 from .volatile import Holding, VolatileTier
 
 HEADROOM: Final = 64

@@ -20,9 +20,9 @@ from itertools import chain
 from pathlib import Path
 from typing import Any, Final
 
-from ..core.driver import Outcome
-from ..core.effects import Write
-from .base import (
+from ...core.driver import Outcome
+from ...core.effects import Write
+from ..base import (
     LOAD_TRIES,
     MetadataStore,
     ScanInterrupted,
@@ -34,11 +34,11 @@ from .base import (
     StoreFull,
     StoreIdentity,
 )
+from ..locks import WriterLock
 from .lmdb_database import Batch, Database, Overtaken, inspect, peek
 from .lmdb_journal import Journal, records
 from .lmdb_pages import LMDB_FORMAT
 from .lmdb_place import DATA_NAME, expect, from_os_error, identity_bytes, is_locked, lock, prepare, read_identity, sync_folder
-from .locks import WriterLock
 from .records import Migration, RecordCodec, seal, unseal
 from .shapes import Schema
 

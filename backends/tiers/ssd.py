@@ -9,13 +9,13 @@ from typing import Final
 
 from attrs import evolve
 
-from ..core.effects import Instance
-from ..core.ids import CopyId, Tier
+from ...core.effects import Instance
+from ...core.ids import CopyId, Tier
+from ..tier import ScanReport, TierError, TierFull, TierIo, TierRefused
 from .blockfile import Header
 from .files import Files
 from .filetier import FileTier, parse_name
 from .runfiles import RunFiles
-from .tier import ScanReport, TierError, TierFull, TierIo, TierRefused
 
 LOCK_NAME: Final = "lock"
 
