@@ -243,13 +243,19 @@ def group_id(key: Key) -> GroupId:
     hashed once.
     """
     layout = key.layout
-    digest = _family(
-        key.tenant, key.model, key.model_revision, key.layers, key.heads, layout.dtype, layout.shape, layout.order
-    ).copy()
+    family = _family(key.tenant, key.model, key.model_revision, key.layers, key.heads, layout.dtype, layout.shape, layout.order)
     if layout.block_bytes != 4096 or layout.checksum != "crc32":
-        digest.update(ascii((_integer(layout.block_bytes), _text(layout.checksum))).encode("ascii"))
-    digest.update(ascii((key.prefix, key.blocks, key.tokens, key.root)).encode("ascii"))
-    return GroupId(_chain(key.root or key.prefix) + digest.digest())
+        family = family.copy()
+        family.update(ascii((_integer(layout.block_bytes), _text(layout.checksum))).encode("ascii"))
+    return _member(family, key.prefix, key.blocks, key.tokens, key.root)
+
+
+@lru_cache(maxsize=1_024)
+def _member(family: blake2b, prefix: str, blocks: int, tokens: tuple[int, int], root: str) -> GroupId:
+    """Cached, because a request names each chunk several times: to look it up, to store it, and as a parent."""
+    digest = family.copy()
+    digest.update(ascii((prefix, blocks, tokens, root)).encode("ascii"))
+    return GroupId(_chain(root or prefix) + digest.digest())
 
 
 @lru_cache(maxsize=1_024)

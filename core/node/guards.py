@@ -185,5 +185,5 @@ def stores_running(state: NodeState, copy: CopyId) -> list[tuple[int, str, str]]
     return [
         (mask_of(work.blocks), work.client, work.token)
         for work in state.works.values()
-        if work.kind is Kind.STORE and work.copy == copy
+        if work.copy == copy and work.kind is Kind.STORE
     ]
