@@ -41,6 +41,8 @@ from .tierset import copies_of as copies_of
 from .tierset import subject as subject
 
 _ON_ONE_INSTANCE: Final = (StoreBlocks, VerifyInstance, ReleaseInstance, LoadBlocks)
+RUN_RELEASES: Final = 16
+"""SSD releases that complete together, and so share one report and one commit."""
 RUN_BYTES: Final = 32 << 20
 RUN_JOBS: Final = 64
 """Limits of the writes that share one sync."""
@@ -256,8 +258,11 @@ class ThreadedByteWork:
         store, run_bytes = source.place or target.place, 0
         inline = not store and source.tier in self._inline and target.tier in self._inline
         reads = isinstance(work, (LoadBlocks, ReleaseInstance)) or target.tier < source.tier
-        if self._has_runs and target.tier is Tier.SSD and not (store or reads or isinstance(work, ReleaseInstance)):
-            run_bytes = max(work.spec.size_bytes, RUN_BYTES // RUN_JOBS)
+        if self._has_runs and target.tier is Tier.SSD and not store:
+            if isinstance(work, ReleaseInstance):
+                run_bytes = RUN_BYTES // RUN_RELEASES
+            elif not reads:
+                run_bytes = max(work.spec.size_bytes, RUN_BYTES // RUN_JOBS)
         return _Job(work, {source.copy, target.copy}, self._lanes[store, reads and not store], inline, run_bytes, store)
 
     def _is_only_spilled(self, load: LoadBlocks) -> bool:

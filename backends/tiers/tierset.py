@@ -66,7 +66,7 @@ class TierSet:
             return WorkFailed(work.job, subject(work), error.reason, str(error))
 
     def run_together(self, works: Sequence[Transfer]) -> list[Completion]:
-        """As `run` for each. Several must all write to the SSD tier, which then syncs once for them."""
+        """As `run` for each. Several must all change the SSD tier, which then syncs at most once for them."""
         ssd: Any = self.tiers.get(Tier.SSD)
         try:
             with ssd.together() if len(works) > 1 else nullcontext():

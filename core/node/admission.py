@@ -26,7 +26,7 @@ def take(turn: Turn, _order: Order, body: Reserve | Fetch) -> None:
     else:
         copy = Copy(body.copy, body.spec, Condition.RESERVED, ())
         turn.put(evolve(copy, writer=body.writer) if isinstance(body, Reserve) else copy)
-        state.waiting[body.copy] = Waiting(body)
+        state.waiting[body.copy] = Waiting(body, demand=body.spec.slots if tiers.can_hold(turn, body.spec, body.tier) else 0)
 
 
 def admit(turn: Turn) -> None:
@@ -35,7 +35,9 @@ def admit(turn: Turn) -> None:
     while state.waiting:
         waiting = next(iter(state.waiting.values()))
         body = waiting.order
-        if not turn.fits(body.spec, body.tier) and tiers.can_hold(turn, body.spec, body.tier):
+        if waiting.demand and not turn.fits(body.spec, body.tier):
+            if tiers.is_draining(state, body.tier):
+                return  # the end of the step starts further demotions
             tiers.demote(turn)
             if tiers.is_draining(state, body.tier):
                 return

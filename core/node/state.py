@@ -297,6 +297,8 @@ class Waiting:
 
     order: Reserve | Fetch
     writes: tuple[Write, ...] = ()
+    demand: int = 0
+    """Slots that demotion should free for it in its preferred tier."""
 
 
 @define

@@ -13,7 +13,6 @@ the copy needs no second write if its spare is still there. A node that is asked
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from itertools import islice
 
 from ..commands import Spec
@@ -149,12 +148,8 @@ def _is_pressed(turn: Turn, room: TierRoom) -> bool:
     """Above high, or on the way from high to low. Slots that are leaving already don't press."""
     state = turn.state
     leaving = sum([move.slots for move in state.moves.values() if move.source is room.tier])
-    staying = (state.slots[room.tier].used - leaving) * 100
+    staying = (state.slots[room.tier].used - leaving + _demand(turn, room.tier)) * 100
     pressed = state.pressed[room.tier]
-    for slots in _demand(turn, room.tier):
-        if staying > (room.low_percent if pressed else room.high_percent) * room.slots:
-            break  # further demand cannot change the result
-        staying += slots * 100
     if staying > room.high_percent * room.slots:
         pressed = True
     elif staying <= room.low_percent * room.slots:
@@ -164,13 +159,12 @@ def _is_pressed(turn: Turn, room: TierRoom) -> bool:
     return pressed
 
 
-def _demand(turn: Turn, tier: Tier) -> Iterator[int]:
+def _demand(turn: Turn, tier: Tier) -> int:
     """Slots that the next batch of queued orders, or else of promotions, needs in `tier`."""
     state, batch = turn.state, turn.config.local_moves_max
     if state.waiting:
-        orders = (waiting.order for waiting in islice(state.waiting.values(), batch))
-        return (order.spec.slots for order in orders if order.tier is tier and can_hold(turn, order.spec, tier))
-    return (slots for target, slots in islice(state.promotions.values(), batch) if target is tier)
+        return sum([each.demand for each in islice(state.waiting.values(), batch) if each.order.tier is tier])
+    return sum([slots for target, slots in islice(state.promotions.values(), batch) if target is tier])
 
 
 def _headers(turn: Turn, tier: Tier, more: int) -> int:

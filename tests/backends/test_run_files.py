@@ -13,8 +13,8 @@ from pinfold.backends.tiers.bytework import ThreadedByteWork, TierSet
 from pinfold.backends.tiers.memory_tier import MemoryTier
 from pinfold.backends.tiers.ssd import SsdTier
 from pinfold.client.calls import put
-from pinfold.core.effects import CloneInstance, Instance, ListStore, LoadBlocks
-from pinfold.core.events import BlocksLoaded, InstanceCloned, WorkFailed
+from pinfold.core.effects import CloneInstance, Instance, ListStore, LoadBlocks, ReleaseInstance
+from pinfold.core.events import BlocksLoaded, InstanceCloned, InstanceReleased, WorkFailed
 from pinfold.core.ids import CopyId, manifest_hash
 from tests.wiring import run
 
@@ -105,6 +105,25 @@ def test_without_hard_links_each_copy_gets_its_own_file(tiers, ssd, tmp_path, mo
     tiers.run_together(CLONES)
     ssd.close()
     assert reopened(tmp_path / "ssd") == list(range(8))
+
+
+def test_queued_releases_complete_together(tiers, ssd, monkeypatch):
+    tiers.run_together(CLONES)
+    go, pending, release = threading.Event(), [], ssd.release
+    work = ThreadedByteWork(tiers.tiers, workers=1)
+    monkeypatch.setattr(ssd, "release", lambda instance: (pending.append(work.pending), go.wait(), release(instance)))
+    try:
+        for clone in CLONES:
+            work.submit(ReleaseInstance(clone.job, clone.target))
+            run(until=lambda _: pending)
+        go.set()
+        run(until=lambda _: not work.pending)
+        assert pending == [1] + [7] * 7
+        assert list(map(type, work.poll())) == [InstanceReleased] * 8
+        assert not ssd.copies()
+    finally:
+        go.set()
+        work.close()
 
 
 def test_writes_behind_a_slow_sync_form_a_run_and_delay_no_read(tiers, monkeypatch):
