@@ -152,3 +152,21 @@ def test_no_request_fails_when_an_engine_is_gone() -> None:
             assert [ask(url, "a" * 600), ask(url, "b" * 600)] == [b"data: [DONE]"] * 2
         assert [ask(url, text * 600) for text in "abab"] == [b"data: [DONE]"] * 4
         front.__exit__(None, None, None)
+
+
+@pytest.mark.parametrize("policy", ["cost", "locality", "least_loaded", "power_of_two", "round_robin"])
+def test_gpu_memory_decides_between_running_moving_a_smaller_batch_and_refusing(policy: str) -> None:
+    chain, costs = [GroupId(b"1"), GroupId(b"2")], Costs(group_tokens=10, token_bytes=1)
+    workers = [
+        Worker("warm", has=chain, free_hbm_bytes=10, hbm_bytes=100),
+        Worker("roomy", waiting_ms=5, free_hbm_bytes=50, hbm_bytes=60),
+    ]
+    found = [advise(chain, workers, {}, policy=policy, costs=costs, decode_tokens=n, current="warm")[0] for n in (10, 11, 41, 81)]
+    assert [(one.worker, one.action) for one in found[:3]] == [("warm", "run"), ("roomy", "move"), ("warm", "smaller_batch")]
+    assert (found[2].short_bytes, found[3].action) == (31, "refuse")
+
+
+def test_a_long_decode_outweighs_a_cached_prompt() -> None:
+    chain = [GroupId(b"1")]
+    workers = [Worker("warm", has=chain, token_ms=11), Worker("fast", token_ms=10)]
+    assert [advise(chain, workers, {}, decode_tokens=n)[0].worker for n in (10, 100)] == ["warm", "fast"]
