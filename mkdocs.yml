@@ -39,6 +39,7 @@ nav:
   - Operations:
       - docs/operations/deployment.md
       - docs/operations/capacity.md
+      - docs/operations/cells.md
       - docs/operations/security.md
       - docs/operations/monitoring.md
       - docs/operations/troubleshooting.md

@@ -13,6 +13,7 @@ growth          a directory with 1,000 and with 1,000,000 groups (--quick: 100,0
 first_token     time to first token of a small transformer (not with --quick)
 replay_rate     a trace on a cluster, against an earlier commit (not with --quick)
 usable_hits     usable prefix hits of a full cache; only where it is named
+cells           directory CPU of two cells against one, and a capacity model (only if named)
 hit_rate        hit rate by group size and capacity (only if named)
 
 Data goes into the temporary folder; set TMPDIR to use another disk.
@@ -35,7 +36,7 @@ from benchmarks.measure import FULL, QUICK, Found, python, say
 
 SHORT = ("full_cache", "cache_rate", "bytes_rate", "metadata_rate", "step_rate", "wire_rate", "growth")
 LONG = (*SHORT, "first_token", "replay_rate")
-SECTIONS = (*LONG, "usable_hits", "hit_rate", "keys_rate")
+SECTIONS = (*LONG, "usable_hits", "hit_rate", "keys_rate", "cells")
 
 
 def _end(number: int, _frame: FrameType | None) -> None:

@@ -30,6 +30,11 @@ class Route:
     size_bytes: int
     moving: bool = False
 
+    @property
+    def cell(self) -> str:
+        """The cell of the copy, or "" if the connection has no cell list."""
+        return self.copy.cell
+
 
 @define
 class Created:

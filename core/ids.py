@@ -11,7 +11,7 @@ from contextlib import suppress
 from enum import Enum, IntEnum
 from functools import lru_cache
 from hashlib import blake2b
-from typing import Any, Final, NamedTuple, NewType, cast
+from typing import Any, Final, NamedTuple, NewType, TypeVar, cast
 
 from attrs import define, field
 
@@ -38,7 +38,14 @@ class CopyId(NamedTuple):
     revision: int
     ordinal: int
 
+    @property
+    def cell(self) -> str:
+        """The cell that issued the ID, or "" if the connection has no cell list."""
+        return _cell_of(self.shard)
+
     def __str__(self) -> str:
+        if self.shard >> CELL_SHIFT > 0:
+            return f"{self.cell}/{in_cell(self, '')}"
         return f"c{self.shard}.{self.revision}.{self.ordinal}"
 
 
@@ -49,8 +56,30 @@ class HoldId(NamedTuple):
     sequence: int
     ordinal: int
 
+    @property
+    def cell(self) -> str:
+        """The cell that issued the ID, or "" if the connection has no cell list."""
+        return _cell_of(self.session)
+
     def __str__(self) -> str:
+        if self.session >> CELL_SHIFT > 0:
+            return f"{self.cell}/{in_cell(self, '')}"
         return f"h{self.session}.{self.sequence}.{self.ordinal}"
+
+
+Id = TypeVar("Id", CopyId, HoldId)
+CELL_SHIFT: Final = 64
+
+
+def in_cell(value: Id, cell: str) -> Id:
+    """Label an ID with a cell's name, or remove the label with "". The name occupies the high bits of the first number, so that
+    IDs of different cells differ and remain three integers. Labels exist only in clients."""
+    return type(value)(value[0] % (1 << CELL_SHIFT) | int.from_bytes(cell.encode(), "big") << CELL_SHIFT, value[1], value[2])
+
+
+def _cell_of(number: int) -> str:
+    label = max(0, number >> CELL_SHIFT)
+    return label.to_bytes((label.bit_length() + 7) // 8, "big").decode(errors="replace")
 
 
 NO_COPY = CopyId(-1, -1, -1)

@@ -213,7 +213,8 @@ ESSENTIAL = (
 SIZE_LIMITS = (
     "node.group", "directory.group_blocks_max", "directory.key_chars_max", "directory.groups_max", "node.copies_max",
     "directory.store_max", "directory.sessions_max", "directory.session_holds_max", "client.holds_max", "client.calls_max",
-    "directory.batch_items", "directory.locate_groups_max",
+    "directory.batch_items", "directory.locate_groups_max", "directory.clients_max", "node.clients_max", "directory.links_max",
+    "node.links_max", "client.links_max",
 )  # fmt: skip
 TYPES = {Kind.TEXT: "string", Kind.COUNT: "integer", Kind.FLAG: "boolean"}
 
@@ -280,6 +281,8 @@ def configuration() -> Blocks:
 def constants(kind: type[attrs.AttrsInstance]) -> str:
     rows = []
     for each in attrs.fields(kind):
+        if f"node.{each.name}" in SIZE_LIMITS:
+            continue
         unit = show_duration if "_ms" in each.name else show_size if "bytes" in each.name else str
         rows.append((code(each.name), unit(each.default), field_docs(kind).get(each.name, "")))
     return table(("Limit", "Value", "Description"), rows)

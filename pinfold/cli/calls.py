@@ -11,18 +11,22 @@ from collections.abc import Iterable, Iterator
 from types import FrameType, TracebackType
 from typing import Any, Final, Self
 
-from ..client import zmq_wire
-from ..client.loop import CallFailed, Loop
+from ..client import open_loop, zmq_wire
+from ..client.cells.loop import CellLoop
+from ..client.loop import CallFailed
 from ..core.client import Client, calls
 from ..core.errors import Refusal
+from ..core.evolve import evolve
 from ..core.ids import Peer
 from ..loops.client import Answer
 from ..settings.keys import client_key
+from ..settings.sources import ConfigError
 from ..transport.keys import identity_of
 from .shared import Given
 
 AT_ONCE: Final = 8
 """Groups that a command reads or writes at once; their bytes are in memory."""
+CELL_WAIT_MS: Final = 2_000
 CLOSE_MS: Final = 500
 """How long the end of a command may take to give back what it has."""
 NAMED_LEASE_MS: Final = 600_000
@@ -42,7 +46,14 @@ class Caller:
         key = client_key(given.config.settings.keys.file)
         identity = Peer(identity_of(token, key))
         self.config = given.config.settings.client_config(identity, token, **changes)
-        self._loop = Loop(self.config, lambda: zmq_wire(identity, key))
+        own = given.config.settings.client
+        if given.config.origins["client.cell_wait"] == "default":  # a command prefers a complete result to a fast one
+            own = evolve(own, cell_wait_ms=min(CELL_WAIT_MS, self.config.timeout_ms))
+        try:
+            self._loop = open_loop(self.config, own, lambda name: zmq_wire(name, key, own.links_max))
+        except ValueError as error:
+            raise ConfigError(str(error)) from None
+        self.collect = self._loop.collect
         self._before: Any = None
 
     def __enter__(self) -> Self:
@@ -62,6 +73,10 @@ class Caller:
     def machine(self) -> Client:
         """To look at; it belongs to the connection's thread."""
         return self._loop.machine
+
+    @property
+    def silent_cells(self) -> list[str]:
+        return [name for name, cell in self._loop.router.cells.items() if cell.silent] if isinstance(self._loop, CellLoop) else []
 
     def call(self, op: calls.Op, timeout_ms: int = 0) -> Any:
         """The `value` of the `Done`. `timeout_ms` 0: the configured one. Raises CallFailed, ConnectionEnded."""

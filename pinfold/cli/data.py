@@ -247,10 +247,10 @@ def _record_lines(group: GroupId, record: answers.Described) -> list[str]:
 def pages(caller: Caller, limit: int, **filters: Any) -> Iterator[answers.GroupLine]:
     """Group lines in id order, at most `limit` of them (0: all), page by page."""
     after, left = GroupId(b""), limit or sys.maxsize
-    while left:
+    while left > 0:
         query = commands.ListGroups(caller.config.client, "", after, min(left, 500), **filters)
         page: answers.Listed = caller.ask(query)
-        yield from page.groups
+        yield from page.groups[:left]
         left -= len(page.groups)
         if not page.more:
             return

@@ -17,7 +17,7 @@ from typing import Final
 
 import attrs
 import click
-from attrs import define
+from attrs import define, evolve
 
 from .. import __version__
 from ..backends.tiers.blockfile import VERSION as BLOCKS
@@ -25,6 +25,7 @@ from ..core.directory.state import FORMAT
 from ..core.effects import META
 from ..core.errors import WorldError
 from ..settings import Settings
+from ..settings.cells import names_cells, read_cells
 from ..settings.keys import client_key
 from ..settings.memory import why_too_large
 from ..settings.sources import Config, ConfigError
@@ -221,6 +222,14 @@ def _cluster(settings: Settings, origins: Mapping[str, str], timeout_ms: int) ->
     """The directory, and the nodes that can't be reached from here; whether the directory answers."""
     from ..processes import probe
 
+    if names_cells(settings.client.endpoints):
+        try:
+            cells = read_cells(settings.client.endpoints)
+        except ValueError as error:
+            return [Finding("cells", FAIL, str(error))], False
+        each = {name: evolve(settings, client=evolve(settings.client, endpoints=cells[name])) for name in cells}
+        seen = [(name, one) for name in cells for one in _cluster(each[name], origins, timeout_ms)[0]]
+        return [evolve(one, sentence=f"cell {name}: {one.sentence}") for name, one in seen], False
     endpoint = settings.client.endpoints[0]
     try:
         report = probe.status(",".join(settings.client.endpoints), timeout_ms, client_key(settings.keys.file))

@@ -81,13 +81,13 @@ def _hold(given: Given, session: str, lease_ms: int, body: Any, release: Callabl
         given.say_aside("held until Ctrl-C")
         while not ending.reason:
             ending.look(ready(ending.fds, LOOK_MS))
-            if taken.hold not in caller.machine.state.holds:
+            if taken.hold not in caller.collect(lambda state: tuple(state.holds)):
                 caller.do(release(taken.hold))  # refused: tells why it has ended
         caller.do(release(taken.hold), 1_000)
 
 
 def _tell(given: Given, caller: Caller, taken: answers.Pinned | answers.Referred, session: str) -> None:
-    lease_ms = caller.machine.state.session.lease_ms
+    lease_ms = max(caller.collect(lambda state: (state.session.lease_ms,)))
     document = {"hold": taken.hold, "group": taken.group, "session": session, "lease_ms": lease_ms}
     if isinstance(taken, answers.Pinned):
         document |= {"copy": taken.route.copy, "node": taken.route.node, "tier": taken.route.tier}

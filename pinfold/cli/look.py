@@ -109,6 +109,8 @@ def _unhealthy(report: answers.StatusReport, silent: list[str]) -> list[str]:
 
 def _status_lines(report: answers.StatusReport, speed: list[str]) -> list[str]:
     lines = [f"store {report.store_id}: {report.groups} groups, {report.sessions} sessions, {report.holds} holds"]
+    for name, cell in getattr(report, "cells", {}).items():
+        lines.append(f"{name:12} cell      " + (f"{cell.groups} groups, {cell.holds} holds" if cell else "not responding"))
     lines += ["in-memory metadata: a restart rebuilds it and ends all sessions"] if report.medium == "memory" else []
     lines += [f"no new groups: {report.trouble}"] if report.trouble else []
     counters = dict(report.counters)

@@ -104,9 +104,12 @@ def evict(
         if wait:
             awaited: answers.Awaited = caller.ask(commands.Await(caller.config.client, "", "gone", group))
             outcome = "gone" if awaited.outcome == "gone" else outcome
+    for cell in caller.silent_cells:
+        given.say_aside(f"cell {cell} is not responding and may still have the group; repeat the eviction when it is back")
     if wait and outcome != "gone":
         given.say_aside("timed out waiting for holds and writes to end, and for nodes to free the group; the eviction continues")
-    given.data({"group": group, "outcome": outcome, "epoch": accepted.epoch}, lambda: [f"{group.hex()} {outcome}"])
+    skipped = {"skipped_cells": caller.silent_cells} if caller.silent_cells else {}
+    given.data({"group": group, "outcome": outcome, "epoch": accepted.epoch, **skipped}, lambda: [f"{group.hex()} {outcome}"])
 
 
 def _until_done(given: Given, caller: Caller, query: commands.Await, progress: Callable[[answers.Awaited], str]) -> str:

@@ -18,6 +18,7 @@ from ..settings.sources import ConfigError
 from .shared import ETCD, NODES, F, Given, pass_given, sets, shared
 
 if TYPE_CHECKING:
+    from ..processes.cells import LocalCells
     from ..processes.cluster import LocalCluster
 
 AGAIN_S: Final = 1.0
@@ -54,7 +55,7 @@ def _process_options(command: F) -> F:
 def directory(given: Given, ready_file: str, parent_fd: int) -> int:
     """Run a directory (metadata server).
 
-    Serves one shard until SIGTERM or Ctrl-C. Prints one JSON line when it is ready. With --etcd it is a standby until elected.
+    Serves until SIGTERM or Ctrl-C. Prints one JSON line when it is ready. With --etcd it is a standby until elected.
     """
     from ..processes.directory import main
 
@@ -89,6 +90,7 @@ def node(given: Given, ready_file: str, parent_fd: int) -> int:
 
 @click.command()
 @NODES
+@click.option("--cells", type=click.IntRange(1, 16), help="Run this many independent cells, each with --nodes nodes.")
 @click.option("--data", type=click.Path(path_type=Path), help="Data folder.  [default: a temporary folder]")
 @sets("directory.bind", "--bind", help="The directory's endpoint; a free port by default.")
 @sets("directory.metrics", "--metrics", metavar="HOST:PORT", help="Address for the cluster's /metrics, /livez and /readyz.")
@@ -102,22 +104,29 @@ def node(given: Given, ready_file: str, parent_fd: int) -> int:
 @click.option("--parent-fd", default=-1, hidden=True)
 @shared
 @pass_given
-def up(given: Given, nodes: tuple[str, ...], data: Path | None, keys: bool, parent_fd: int, directories: int) -> int:
+def up(
+    given: Given, nodes: tuple[str, ...], data: Path | None, keys: bool, parent_fd: int, directories: int, cells: int | None
+) -> int:
     """Run a local cluster.
 
     Starts a directory, nodes and a shared store, and runs until Ctrl-C. Processes that exit are restarted.
     """
+    from ..processes.cells import LocalCells
     from ..processes.cluster import ClusterOptions, LocalCluster
 
     config = given.config
-    if why := why_too_large(config.settings.node.dram_bytes, len(nodes)):
+    if why := why_too_large(config.settings.node.dram_bytes, len(nodes) * (cells or 1)):
         raise click.UsageError(why)
+    if config.settings.directory.shards > 1:
+        raise click.UsageError("nodes cannot be shared between shards: pass --cells N instead of directory.shards")
+    if data and (data / ("directory" if cells else "c1/directory")).exists():
+        raise click.UsageError(f"{data} was created {'without' if cells else 'with'} --cells: do the same, or change --data")
     log = given.log("up")
     chosen = config.origins["directory.bind"] != "default"
     options = ClusterOptions(nodes=nodes, data=data, endpoint=config.settings.directory.bind if chosen else "", keys=keys)
     options = evolve(options, directories=directories, etcd_members=int(config.settings.etcd.endpoints == ("local",)))
     with ProcessHost(parent_fd) as ending:
-        cluster = LocalCluster(options, config)
+        cluster = LocalCells(cells, options, config) if cells else LocalCluster(options, config)
         with ExitStack() as stack:
             url = ""
             if config.settings.directory.metrics:
@@ -125,25 +134,30 @@ def up(given: Given, nodes: tuple[str, ...], data: Path | None, keys: bool, pare
 
                 url = stack.enter_context(Page(config.settings.directory.metrics, cluster.figures)).url
             stack.enter_context(cluster)
-            document = _document(cluster) | {"metrics": url}
+            parts = cluster.cells if isinstance(cluster, LocalCells) else {"": cluster}
+            document = _document(cluster, parts) | {"metrics": url}
             given.data(document, lambda: _lines(document))
             log.info("serving", peer=cluster.endpoint, data=str(cluster.data))
-            code = _stay(Keeper(cluster, log.error), ending)
+            code = _stay([Keeper(one, (log.bind(cell=name) if name else log).error) for name, one in parts.items()], ending)
         if code == 0:
             log.info("stopping", reason=ending.reason)
         return code
 
 
-def _document(cluster: LocalCluster) -> dict[str, Any]:
+def _document(cluster: LocalCluster | LocalCells, parts: dict[str, LocalCluster]) -> dict[str, Any]:
+    def members(kind: str) -> dict[str, Any]:
+        found = {f"{cell}/{name}".lstrip("/"): one for cell, part in parts.items() for name, one in getattr(part, kind).items()}
+        return {name: {"pid": member.pid, "endpoint": member.endpoint} for name, member in found.items()}
+
     return {
         "ready": "cluster",
         "endpoint": cluster.endpoint,
         "config": str(cluster.config_file),
         "data": str(cluster.data),
         "keys": str(cluster.keys_folder) if cluster.options.keys else "",
-        "directory": {"pid": cluster.directory.pid, "endpoint": cluster.directory.endpoint},
-        "directories": {name: {"pid": member.pid, "endpoint": member.endpoint} for name, member in cluster.directories.items()},
-        "nodes": {name: {"pid": member.pid, "endpoint": member.endpoint} for name, member in cluster.nodes.items()},
+        "directory": next(iter(members("directories").values())),
+        "directories": members("directories"),
+        "nodes": members("nodes"),
     }
 
 
@@ -197,12 +211,12 @@ class Keeper:
         return True
 
 
-def _stay(keeper: Keeper, ending: ProcessHost) -> int:
+def _stay(keepers: list[Keeper], ending: ProcessHost) -> int:
     """Until asked to end, or until a member keeps ending by itself."""
     while not ending.reason:
         readable, _, _ = select.select(ending.fds, (), (), 0.5)
         ending.look(tuple(readable))
-        if not keeper.look(time.monotonic()):
+        if not all(keeper.look(time.monotonic()) for keeper in keepers):
             return 1
     return 0
 

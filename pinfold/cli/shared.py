@@ -19,9 +19,10 @@ import click
 from attrs import define, field
 
 from ..core.errors import PinfoldError, Refusal
-from ..core.ids import CopyId, GroupId, HoldId
+from ..core.ids import CopyId, GroupId, HoldId, in_cell
 from ..loops.logs import Log, make_log, printable
 from ..settings import KEYS
+from ..settings.cells import choose, read_cells
 from ..settings.sources import NAME, Config, ConfigError, load, name_of, unknown
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -37,6 +38,7 @@ class Given:
     file: str = ""
     as_json: bool = False
     _config: Config | None = None
+    cell: str = ""
 
     def say(self, path: str, text: str | None, flag: str) -> None:
         """A flag sets the key `path`; a later one wins."""
@@ -48,12 +50,25 @@ class Given:
     def config(self) -> Config:
         """Everything taken together. Raises ConfigError."""
         if self._config is None:
-            self._config = load(self.flags, os.environ, self.file, flag_names=self.names)
+            self._config = self._in_cell(load(self.flags, os.environ, self.file, flag_names=self.names))
             for name in ("endpoints", "timeout", "dram", "ssd"):
                 if (variable := f"PINFOLD_{name.upper()}") in os.environ:
                     meant = (KEYS["client"].get(name) or KEYS["node"][name]).variable
                     self.say_aside(f"pinfold: {variable} is not a setting; did you mean {meant}?")
         return self._config
+
+    def _in_cell(self, config: Config) -> Config:
+        """With --cell, replace the cell list by that cell's addresses."""
+        if not self.cell:
+            return config
+        try:
+            cells = read_cells(config.settings.client.endpoints)
+            all_ = cells[choose(cells, self.cell)]
+        except ValueError as error:
+            raise ConfigError(f"--cell: {error}") from None
+        flags = {"client.endpoints": ",".join(all_), "node.directories": all_[0], "node.standbys": ",".join(all_[1:])}
+        flags = {path: text for path, text in flags.items() if text}
+        return load({**self.flags, **flags}, os.environ, self.file, flag_names=self.names | dict.fromkeys(flags, "--cell"))
 
     def log(self, process: str) -> Log:
         logging = self.config.settings.logging
@@ -136,6 +151,12 @@ def _note_file(context: click.Context, _parameter: click.Parameter, value: str |
         given_of(context).file = value
 
 
+def _note_cell(context: click.Context, _parameter: click.Parameter, value: str | None) -> None:
+    if value == "":  # an unset shell variable must not select every cell
+        raise click.UsageError("--cell must not be empty", context)
+    given_of(context).cell = value or given_of(context).cell
+
+
 def _note_json(context: click.Context, _parameter: click.Parameter, value: bool) -> None:
     if value:
         given_of(context).as_json = True
@@ -167,8 +188,10 @@ def shared(command: F) -> F:
         sets("logging.level", "--log-level", metavar="LEVEL", help="debug, info, warning or error."),
         sets("keys.file", "--key", metavar="FILE"),
         sets("client.timeout", "--timeout", metavar="DURATION", help="Timeout per call, such as 1s or 200ms."),
+        click.option("--cell", metavar="NAME", callback=_note_cell, expose_value=False, help="Use only this cell of the list."),
         click.option(
-            "--endpoints", metavar="ENDPOINT[,...]", callback=_note_endpoints, expose_value=False, help="Directory addresses."
+            "--endpoints", metavar="ENDPOINT[,...]", callback=_note_endpoints, expose_value=False,
+            help="Directory addresses, or a cell list.",
         ),
         click.option(
             "--config", metavar="FILE", callback=_note_file, expose_value=False, help="TOML file (or PINFOLD_CONFIG)."
@@ -213,10 +236,11 @@ def _group(text: str) -> GroupId:
 
 
 def _triple(letter: str, text: str) -> tuple[int, int, int]:
+    cell, _, text = text.rpartition("/")
     match = re.fullmatch(letter + r"(\d{1,18})\.(\d{1,18})\.(\d{1,18})", text)
     if match is None:
         raise ValueError
-    return int(match[1]), int(match[2]), int(match[3])
+    return in_cell(HoldId(int(match[1]), int(match[2]), int(match[3])), cell)
 
 
 GROUP = _Parsed("group id", _group, "5f2d0c9be2f34a6d8f1f0a4d2b7c9e11")
@@ -284,6 +308,8 @@ def sentence_of(given: Given, error: PinfoldError) -> str:
     if reason_of(error) == "DeadlineReached":
         happened = "the operation had no effect" if getattr(error, "definite", False) else "the outcome is unknown"
         asked = ", ".join(given.config.settings.client.endpoints)
+        if cell := re.match(r"DeadlineReached; (cell [\w-]+):", str(error)):
+            asked = cell[1]
         key = "; check that #KEY is that directory's key" if "#" in asked else ""
         return f"DeadlineReached; timed out waiting for {asked} (--endpoints), {happened}{key}{DOCTOR}"
     return f"{error}{DOCTOR}" if reason_of(error) == "BreakerOpen" else str(error)

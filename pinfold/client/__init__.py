@@ -26,20 +26,23 @@ import attrs
 
 from ..core import answers as a
 from ..core import commands as c
-from ..core.client.calls import BeginGroup, Done, GetGroup, GotGroup, Op, PutDone
+from ..core.client.calls import Ask, BeginGroup, Done, GetGroup, GotGroup, Op, PutDone
 from ..core.client.state import ClientConfig, Degradation
 from ..core.errors import WorldError
 from ..core.ids import NO_COPY, CopyId, HoldId, Key, MovePolicy, NodeName, Peer, Tier
 from ..core.requests import NodeStatus
 from ..loops.client import Answer, CallFailed, LoopWire
-from ..settings import KEYS
+from ..settings import KEYS, ClientSettings
 from ..settings.addresses import canonical
+from ..settings.cells import entries_of, names_cells, read_cells
 from ..settings.host import host_label
 from ..settings.keys import client_key
+from ..transport.base import LIMITS as WIRE
 from ..transport.keys import KeyPair, identity_of, key_of
 from . import calls, chains
 from .advice import COSTS, Advice, Costs, Worker, advise, where
 from .calls import Group, Request
+from .cells.loop import CellLoop, CellNearby
 from .device import choose_checksum
 from .filling import Filling
 from .loop import GRACE_MS, Loop
@@ -50,6 +53,8 @@ T = TypeVar("T")
 CLOSE_MS: Final = 2_000
 """Time allowed for releasing holds on close. Session lease expiry releases the rest."""
 FILLED_IN: Final = ("client", "directories", "boot")
+OWN: Final = [name for name in attrs.fields_dict(ClientSettings) if name != "endpoints"]
+"""Settings of the connection that are not those of the state machine."""
 LIMITS: Final = {key.field: key for key in KEYS["client"].values() if key.name != "degradation"}
 
 
@@ -59,9 +64,11 @@ def connect(
     """Create a connection to a cluster. The directory is not contacted until the first call.
 
     - `endpoints`: the directory's address, or those of a leader and its standbys, as a list or separated by commas.
+      A cell list (`a=ADDRESS,b=ADDRESS`, or `@FILE`) spans several clusters, which are contacted at once.
     - `key`: path of the access key file. For a `tcp://HOST:PORT#KEY` endpoint, the default is `$PINFOLD_KEYS_FILE`.
     - `make_wire`: builds the transport for a client identity, in the connection's thread. The default is ZeroMQ.
     - `config`: any `ClientConfig` field except `client`, `directories` and `boot`. `degradation` may be given by name.
+      Also `links_max`, and with a cell list `home`, `routing`, `route_by`, `ask_others` and `cell_wait_ms`.
 
     Raises TypeError for an unknown setting or a wrong type, ValueError for an out-of-range value or an invalid endpoint, and
     WorldError if the transport cannot be created.
@@ -80,13 +87,26 @@ def start(
             endpoints = addresses = [canonical(part) for address in addresses for part in address.split(",")]
         except ValueError as error:
             raise ValueError(f"invalid endpoint: {error}; expected tcp://HOST:PORT, as printed by `pinfold up`") from None
-    pair = client_key(key) if key or any(map(key_of, addresses)) else None
+    reached = sum(read_cells(addresses).values(), ()) if names_cells(addresses) else addresses
+    pair = client_key(key) if key or any(map(key_of, reached)) else None
     identity = identity_of(token, pair)
     settings = config_of(addresses, identity, token, config)
-    return Loop(settings, lambda: make_wire(identity) if make_wire is not None else zmq_wire(identity, pair))
+    own = ClientSettings(**{name: config[name] for name in OWN if name in config})
+    if not names_cells(addresses) and own != ClientSettings(links_max=own.links_max):
+        raise ValueError("a home cell and routing options need a cell list as the endpoint: NAME=tcp://HOST:PORT,NAME=...")
+    return open_loop(settings, own, make_wire or partial(zmq_wire, key=pair, links_max=own.links_max))
 
 
-def zmq_wire(identity: str, key: KeyPair | None = None) -> LoopWire:
+def open_loop(config: ClientConfig, own: ClientSettings, make_wire: Callable[[str], LoopWire]) -> Loop:
+    """Connect to `config.directories`, which may be a cell list. Raises ValueError."""
+
+    def single(config: ClientConfig) -> Loop:
+        return Loop(config, partial(make_wire, config.client))
+
+    return CellLoop(config, config.directories, own, single) if names_cells(config.directories) else single(config)
+
+
+def zmq_wire(identity: str, key: KeyPair | None = None, links_max: int = WIRE.links_max) -> LoopWire:
     if not hasattr(select, "epoll"):
         raise WorldError("connecting needs epoll and native threads, which gevent replaces: use thread or asyncio workers")
     try:
@@ -94,7 +114,7 @@ def zmq_wire(identity: str, key: KeyPair | None = None) -> LoopWire:
     except ImportError as error:
         raise WorldError(f"connecting needs {error.name}: pip install 'pinfold[wire]'") from error
     try:
-        return ClientWire(identity, key=key)
+        return ClientWire(identity, key=key, limits=attrs.evolve(WIRE, links_max=links_max))
     except OSError as error:
         why = "a connection needs six file descriptors per node; raise `ulimit -n`, or share one connection among threads"
         raise WorldError(f"cannot connect: {error.strerror}: {why}") from error
@@ -104,7 +124,7 @@ def config_of(endpoints: str | Sequence[str], identity: str, token: str, values:
     addresses = (endpoints,) if isinstance(endpoints, str) else tuple(endpoints)
     if not addresses or not all(addresses):
         raise ValueError("a connection needs the endpoint of a directory")
-    known = [each.name for each in attrs.fields(ClientConfig) if each.name not in FILLED_IN]
+    known = [each.name for each in attrs.fields(ClientConfig) if each.name not in FILLED_IN] + OWN
     for name, value in values.items():
         if name not in known:
             close = get_close_matches(name, known, 1)
@@ -114,6 +134,9 @@ def config_of(endpoints: str | Sequence[str], identity: str, token: str, values:
             raise TypeError(f"{name} takes {type(limit.default).__name__}, not {value!r}")
         if limit is not None and type(value) is int and value < limit.low:
             raise ValueError(f"{name} must be at least {limit.low}, not {value}")
+        if limit is not None and name in OWN and type(value) is int and value > limit.high:
+            raise ValueError(f"{name} must be at most {limit.high}, not {value}")
+    values = {name: value for name, value in values.items() if name not in OWN}
     # The seed of the jitter in pauses: random, unless the caller gives one to have the same pauses each time.
     values = {"seed": int.from_bytes(os.urandom(8), "big"), **values, "host": values.get("host") or host_label()}
     if isinstance(values.get("degradation"), str):
@@ -126,7 +149,7 @@ class Base:
 
     def __init__(self, loop: Loop) -> None:
         self._loop = loop
-        self._nearby = Nearby(loop)
+        self._nearby = CellNearby(loop.router) if isinstance(loop, CellLoop) else Nearby(loop)
         self._fillers = ThreadPoolExecutor(2, "pinfold-fill")  # starts no thread until it is used
         # A named session is there to outlive us; a fresh one ends with us.
         self._ends = not loop.config.session_name
@@ -141,17 +164,36 @@ class Base:
     def found_holds(self) -> tuple[a.HoldLine, ...]:
         """Holds that the named session already had when it was opened, for example from a previous process. This client should
         release them. The first command opens the session; `release_request("")` opens it without other effects."""
-        return self._loop.machine.state.session.found
+        return self._loop.collect(lambda state: state.session.found)
 
     @property
     def lost_holds(self) -> tuple[HoldId, ...]:
         """Holds that the directory has ended because their data or the session was lost, oldest first."""
-        return self._loop.machine.state.lost_holds
+        return self._loop.collect(lambda state: state.lost_holds)
 
     @property
     def counters(self) -> dict[str, int]:
         """Cumulative counters, such as `retries`, `stale_routes`, `breakers_opened` and `failed.<reason>`."""
-        return dict(self._loop.machine.state.counters)
+        each = self._loop.collect(lambda state: (dict(state.counters),))
+        return {name: sum(one.get(name, 0) for one in each) for counters in each for name in counters}
+
+    @property
+    def cells(self) -> dict[str, bool]:
+        """Each cell's name, and whether it responded to the latest probe. Empty without a cell list."""
+        cells = self._loop.router.cells if isinstance(self._loop, CellLoop) else {}
+        return {name: not cell.silent for name, cell in cells.items()}
+
+    def set_cells(self, endpoints: str | Sequence[str]) -> None:
+        """Replace the cell list. Holds in removed cells end. Raises ValueError if the list is invalid or lacks the home cell."""
+        if not isinstance(self._loop, CellLoop):
+            raise ValueError("this connection has no cell list: connect with NAME=tcp://HOST:PORT")
+        self._loop.set_cells(entries_of(endpoints))
+
+    def _survey(self, groups: Sequence[Group]) -> Request[a.Located]:
+        request = calls.locate(groups, False, False, "")
+        if isinstance(self._loop, CellLoop) and isinstance(request.op, Ask):
+            request.op = calls.AskEveryCell(request.op.query)
+        return request
 
     def _beginning(self, key: Key, sizes: int | Sequence[int], node: str, tier: Tier, request: str, keep_pin: bool) -> BeginGroup:
         group, each = calls.id_of(key), (sizes,) * key.blocks if isinstance(sizes, int) else tuple(sizes)
@@ -483,12 +525,14 @@ class Connection(Base):
 
     def advise(
         self, groups: Sequence[Group], workers: Sequence[Worker], *, policy: str = "cost", costs: Costs = COSTS,
-        number: int = 0, timeout_ms: int = 0,
+        number: int = 0, decode_tokens: int = 0, current: str = "", timeout_ms: int = 0,
     ) -> list[Advice]:  # fmt: skip
         """Rank `workers`, best first, for a request whose prompt is the prefix chain `groups`. See `pinfold.advise`."""
         ids = [calls.id_of(group) for group in groups]
-        stored = where(self.locate(ids, prefix=False, touch=False, timeout_ms=timeout_ms))
-        return advise(ids, workers, stored, policy=policy, costs=costs, number=number)
+        stored = where(self._run(self._survey(ids), timeout_ms))
+        return advise(
+            ids, workers, stored, policy=policy, costs=costs, number=number, decode_tokens=decode_tokens, current=current
+        )
 
     def cancel_move(self, group: Group, move: CopyId, *, timeout_ms: int = 0) -> a.MoveCancelled:
         """Cancel a migration that has not committed yet."""

@@ -333,11 +333,13 @@ class AsyncConnection(Base):
 
     async def advise(
         self, groups: Sequence[Group], workers: Sequence[Worker], *, policy: str = "cost", costs: Costs = COSTS,
-        number: int = 0, timeout_ms: int = 0,
+        number: int = 0, decode_tokens: int = 0, current: str = "", timeout_ms: int = 0,
     ) -> list[Advice]:  # fmt: skip
         ids = [calls.id_of(group) for group in groups]
-        stored = where(await self.locate(ids, prefix=False, touch=False, timeout_ms=timeout_ms))
-        return advise(ids, workers, stored, policy=policy, costs=costs, number=number)
+        stored = where(await self._run(self._survey(ids), timeout_ms))
+        return advise(
+            ids, workers, stored, policy=policy, costs=costs, number=number, decode_tokens=decode_tokens, current=current
+        )
 
     async def cancel_move(self, group: Group, move: CopyId, *, timeout_ms: int = 0) -> a.MoveCancelled:
         return await self._run(calls.do(c.CancelMove(calls.id_of(group), move), a.MoveCancelled), timeout_ms)

@@ -25,6 +25,12 @@ Group = Key | GroupId | bytes
 """A group by its key or by its id of 16 bytes."""
 NOBODY = Peer("")
 """The client machine puts its own name here."""
+KEY_LISTENERS: list[Callable[[GroupId, Key], None]] = []
+"""Open connections that route to cells by fields of the key."""
+
+
+class AskEveryCell(Ask):
+    """A `Locate` that returns a group's route in every cell that has it."""
 
 
 @define
@@ -41,7 +47,10 @@ class Request(Generic[T]):
 def id_of(group: Group) -> GroupId:
     """Raises TypeError for what names no group."""
     if isinstance(group, Key):
-        return group_id(group)
+        found = group_id(group)
+        for listener in KEY_LISTENERS:
+            listener(found, group)
+        return found
     if not isinstance(group, bytes | bytearray | memoryview):
         raise TypeError(f"expected a `pinfold.Key` or a 16-byte group ID, got {group!r}")
     return GroupId(bytes(group))

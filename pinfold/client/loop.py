@@ -10,10 +10,10 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent import futures
 from contextlib import suppress
-from typing import Any, Final, cast
+from typing import Any, Final, TypeVar, cast
 
 from ..core.client.calls import Done, Op
-from ..core.client.state import ClientConfig
+from ..core.client.state import ClientConfig, ClientState
 from ..core.errors import WorldError
 from ..loops.client import Answer, ClientLoop, LoopWire
 from ..loops.client import CallFailed as CallFailed
@@ -23,6 +23,7 @@ from ..metrics.traces import tracer
 from ..transport.base import MisuseError, Shared, WireClosed
 from .device import LocalDevice
 
+T = TypeVar("T")
 GRACE_MS: Final = 5_000
 """How long after its deadline an answer may still come before the loop is said to have died."""
 NOTHING: Final = Shared()
@@ -36,11 +37,7 @@ class Loop(ClientLoop):
     """See the module. `make_wire` is called in the loop's thread, which then owns the wire; what it raises is raised here."""
 
     def __init__(self, config: ClientConfig, make_wire: Callable[[], LoopWire]) -> None:
-        super().__init__(config, clock_ms)
-        self.tracer = tracer()
-        self._process = os.getpid()
-        self._bell = -1
-        self._ended_calls: deque[futures.Future[Any]] = deque()
+        self._prepare(config)
         # Not an argument of the thread: a thread keeps its arguments alive, and this one may refer to our owner.
         self._make_wire: Callable[[], LoopWire] | None = make_wire
         started = threading.Event()
@@ -52,6 +49,20 @@ class Loop(ClientLoop):
             self._thread.join()
             raise cause
         _loops.add(self)
+
+    def _prepare(self, config: ClientConfig) -> None:
+        super().__init__(config, clock_ms)
+        self.tracer = tracer()
+        self._process = os.getpid()
+        self._bell = -1
+        self._ended_calls: deque[futures.Future[Any]] = deque()
+
+    def _is_own_thread(self) -> bool:
+        return threading.current_thread() is self._thread
+
+    def collect(self, read: Callable[[ClientState], tuple[T, ...]]) -> tuple[T, ...]:
+        """Read from the state of each of the connection's state machines."""
+        return read(self.machine.state)
 
     def submit_all(
         self, ops: Sequence[tuple[Op, Callable[[Done], Any] | None]], timeout_ms: int = 0, *, closing: bool = False
@@ -95,7 +106,7 @@ class Loop(ClientLoop):
     def wait(self, answer: Answer, timeout_ms: int) -> Any:
         """The result of a call. Raises what the call raised; interrupted, the call is abandoned, and has let go of its
         buffers."""
-        if threading.current_thread() is self._thread and not answer.done():
+        if not answer.done() and self._is_own_thread():
             self.abandon(answer)
             raise MisuseError("a future's callback runs in the connection's thread and must not block: use `submit_...`")
         try:

@@ -26,6 +26,7 @@ from ..core.commands import Evict
 from ..core.ids import GroupId, Key, Tier, group_id
 from ..core.selection import MODEL_LABEL
 from ..loops.client import CallFailed
+from ..settings.cells import entries_of, names_cells
 from ..settings.units import parse_duration_ms, parse_size_bytes
 
 T = TypeVar("T")
@@ -57,14 +58,17 @@ class Chunks:
     `endpoint` is the directory's address. `tier` receives new chunks: "dram" or "ssd". `keep` limits the bytes pinned for waiting
     requests; an unpinned chunk may be evicted before it is loaded. `threads` is the number of concurrent transfers. `label` is a
     model name under which `--model` finds the stored chunks, in addition to `Key.model`. `log` receives outage warnings.
+    If `endpoint` is a cell list, `cell` names the home cell.
     """
 
     def __init__(
         self, endpoint: str | list[str], *, tier: str = "dram", keep: str = "1GiB", timeout: str = "10s", threads: int = 4,
-        label: str = "", log: logging.Logger = LOG,
+        label: str = "", log: logging.Logger = LOG, cell: str = "",
     ) -> None:  # fmt: skip
         if str(tier).upper() not in Tier.__members__:
             raise ValueError(f'pinfold: the option tier must be "dram" or "ssd", not {tier!r}')
+        if not cell and names_cells(entries_of(endpoint)):
+            raise ValueError("pinfold: with a cell list as the endpoint, the option cell must name this engine's home cell")
         sys.setswitchinterval(min(sys.getswitchinterval(), SWITCH_S))
         self._label = label and MODEL_LABEL + label
         self._health = Health(endpoint, log)
@@ -72,7 +76,7 @@ class Chunks:
         self._keep_bytes = parse_size_bytes(keep)
         self._met: dict[str, float] = {}
         """Nodes that were greeted lately, and when."""
-        self._cache = connect(endpoint, timeout_ms=parse_duration_ms(timeout))
+        self._cache = connect(endpoint, timeout_ms=parse_duration_ms(timeout), home=str(cell))
         self._threads = ThreadPoolExecutor(threads, "pinfold")
         self._lock = Lock()  # guards the attributes below
         self._parents: OrderedDict[GroupId, GroupId] = OrderedDict()

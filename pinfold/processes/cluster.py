@@ -75,6 +75,8 @@ class ClusterOptions:
     """Named `directory`, `directory2`, ... More than one needs etcd: `etcd_members`, or the setting `etcd.endpoints`."""
     etcd_members: int = 0
     """Members of a local etcd to start, named `etcd1`, `etcd2`, ..."""
+    keys_folder: Path | None = None
+    """By default, `keys` inside `data`."""
 
 
 @define
@@ -181,7 +183,7 @@ class LocalCluster:
     @property
     def keys_folder(self) -> Path:
         """The keys of its processes, of an admin, and the list of those who may come."""
-        return self.data / "keys"
+        return self.options.keys_folder or self.data / "keys"
 
     @property
     def store_folder(self) -> Path:

@@ -19,7 +19,7 @@ from ..loops.directory import DirectoryLoop, Identity
 from ..loops.logs import Log
 from ..loops.roles import Roles
 from ..metrics.traces import tracer
-from ..settings import Settings
+from ..settings import Settings, wire_limits
 from ..settings.keys import ListFile, list_of, server_key
 from ..transport.keys import DIRECTORY, Guests, KeyPair
 from ..transport.zmq import ServerWire
@@ -111,7 +111,10 @@ class DirectoryProcess:
     def _zmq(self, store_id: str) -> ServerWire:
         own = self.settings.directory
         plain = self.settings.keys.plain
-        return ServerWire(own.bind, advertise=own.advertise, store_id=store_id, key=self._key, guests=self._guests, plain=plain)
+        return ServerWire(
+            own.bind, advertise=own.advertise, store_id=store_id, key=self._key, guests=self._guests, plain=plain,
+            limits=wire_limits(own),
+        )  # fmt: skip
 
     def _announce(self, wire: ServerWire, loop: DirectoryLoop, metrics: str) -> None:
         state = loop.machine.state
@@ -122,6 +125,8 @@ class DirectoryProcess:
 def main(settings: Settings, log: Log, *, ready_file: str = "", parent_fd: int = -1) -> int:
     """Run a directory to its end; the exit code."""
     log = log.bind(shard=settings.directory.shard)
+    if settings.directory.shards > 1:
+        log.warning("nodes cannot be shared between shards: run cells instead (docs/operations/cells.md)")
     if settings.etcd.endpoints:
         from .standby import ElectedDirectory
 

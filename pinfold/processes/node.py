@@ -29,7 +29,8 @@ from ..loops.logs import Log
 from ..loops.node import NodeLoop
 from ..loops.roles import NODE, Roles
 from ..metrics.traces import tracer
-from ..settings import Settings
+from ..settings import Settings, wire_limits
+from ..settings.cells import names_cells
 from ..settings.keys import KeyFileError, server_key
 from ..settings.memory import why_too_large
 from ..settings.sources import ConfigError
@@ -74,8 +75,11 @@ class NodeProcess:
         own = self.settings.node
         if why := why_too_large(own.dram_bytes):
             raise ConfigError(why)
-        if own.standbys and len(own.directories) > 1:
-            raise ConfigError("node.standbys needs a single address in node.directories, which lists one per shard")
+        if len(own.directories) > 1 or names_cells(own.directories):
+            raise ConfigError(
+                "a node belongs to one directory, so node.directories takes a single address. To shard, run cells with their "
+                "own nodes (docs/operations/cells.md); --cell selects one from a cell list. For failover, pass --standbys"
+            )
         keep_frames_on_heap()
         with ExitStack() as stack:
             tiers, stores = self._open_tiers(stack)
@@ -112,14 +116,14 @@ class NodeProcess:
         if key is None:
             if is_beyond_loopback(own.bind):
                 self.log.warning(OPEN, peer=own.bind)
-            return ServerWire(own.bind, advertise=own.advertise, memory=memory)
+            return ServerWire(own.bind, advertise=own.advertise, memory=memory, limits=wire_limits(own))
         if not all(map(key_of, own.directories + own.standbys)):
             raise KeyFileError("this node has an access key, so node.directories needs the directory's: tcp://HOST:PORT#KEY")
         guests = self._guests = Guests(directories=own.directories + own.standbys)
         self._roles = roles = Roles(guests)
         return ServerWire(
             own.bind, advertise=own.advertise, memory=memory, may_read=lambda peer: roles.may_map(peer, own.tenant),
-            key=key, guests=guests, plain=self.settings.keys.plain,
+            key=key, guests=guests, plain=self.settings.keys.plain, limits=wire_limits(own),
         )  # fmt: skip
 
     def make_loop(self, host: ProcessHost, wire: ServerWire, bytework: ThreadedByteWork) -> NodeLoop:

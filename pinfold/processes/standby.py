@@ -36,7 +36,7 @@ from ..loops.directory import DirectoryLoop, Identity
 from ..loops.logs import Log
 from ..loops.roles import Roles
 from ..metrics.traces import tracer
-from ..settings import Settings, etcd
+from ..settings import Settings, etcd, wire_limits
 from ..settings.keys import ListFile, list_of, server_key
 from ..settings.sources import ConfigError
 from ..transport.keys import DIRECTORY, Guests, without_key
@@ -163,7 +163,10 @@ class ElectedDirectory:
 
     def _listen(self, store_id: str, guests: Guests | None) -> ServerWire:
         own, plain = self.settings.directory, self.settings.keys.plain
-        return ServerWire(own.bind, advertise=own.advertise, store_id=store_id, key=self._key, guests=guests, plain=plain)
+        return ServerWire(
+            own.bind, advertise=own.advertise, store_id=store_id, key=self._key, guests=guests, plain=plain,
+            limits=wire_limits(own),
+        )  # fmt: skip
 
     def _pulse(self) -> None:
         self._turned_s = clock_s()

@@ -32,6 +32,9 @@ from ..core.ids import SLOT_BYTES, NodeName, Peer, Tier
 from ..core.node.state import NodeConfig, TierRoom
 from ..loops import directory as directory_loop
 from ..loops import node as node_loop
+from ..transport.base import LIMITS as WIRE
+from ..transport.base import Limits
+from .cells import ROUTE_BY, ROUTINGS
 from .docstrings import field_docs
 from .host import host_label
 from .units import parse_size_bytes
@@ -113,8 +116,8 @@ class DirectorySettings:
         Kind.CHOICE, "lmdb", "metadata backend; `memory` avoids disk syncs, but a restart rebuilds it and ends all sessions",
         choices=("lmdb", "memory"),
     )  # fmt: skip
-    shard: int = _key(Kind.COUNT, 0, "index of the shard that this directory serves", high=4_095)
-    shards: int = _key(Kind.COUNT, 1, "number of shards; fixed when the metadata store is created", low=1, high=4_096)
+    shard: int = _key(Kind.COUNT, 0, "Deprecated: index of this directory's shard; use cells", high=4_095)
+    shards: int = _key(Kind.COUNT, 1, "Deprecated: number of shards of a new metadata store; use cells", low=1, high=4_096)
     quotas: tuple[str, ...] = _key(
         Kind.LIST, (), "capacity quotas per tenant, such as `chat=200GiB`; `*=50GiB` applies to each unlisted tenant"
     )
@@ -127,6 +130,8 @@ class DirectorySettings:
         Kind.COUNT, DIRECTORY.restarts_max, "consecutive restarts after failed commits before the process exits", high=100
     )
     store_max_bytes: int = _key(Kind.SIZE, 64 * 2**30, "maximum size of the metadata store", low=2**20)
+    clients_max: int = _key(Kind.COUNT, WIRE.clients_max, "maximum connected clients and nodes", low=1)
+    links_max: int = _key(Kind.COUNT, WIRE.links_max, "maximum open connections to nodes", low=2)
 
 
 @define(frozen=True)
@@ -137,7 +142,7 @@ class NodeSettings:
     bind: str = _key(Kind.TEXT, "tcp://127.0.0.1:0", "listen address; port 0 chooses a free port")
     advertise: str = _key(Kind.TEXT, "", "address that peers connect to, if it differs from bind")
     metrics: str = _key(Kind.TEXT, "", METRICS_HELP)
-    directories: tuple[str, ...] = _key(Kind.LIST, ("tcp://127.0.0.1:7400",), "directory endpoints, one per shard in shard order")
+    directories: tuple[str, ...] = _key(Kind.LIST, ("tcp://127.0.0.1:7400",), "the address of this cell's directory")
     data: Path = _key(Kind.PATH, Path("pinfold-data/node"), "folder of the SSD tier")
     hbm_bytes: int = _key(Kind.SIZE, 0, "capacity of the HBM (GPU memory) tier; 0 disables it", high=2**50)
     device: str = _key(Kind.TEXT, "cuda", "torch device of the HBM tier")
@@ -163,6 +168,8 @@ class NodeSettings:
     work_max: int = _key(Kind.COUNT, 1_024, "maximum queued or running storage I/O operations", low=1, high=1_000_000)
     group_slots: int = _key(Kind.COUNT, 0, "Deprecated: `node.group` as a number of blocks of `blocks.bytes`")
     standbys: tuple[str, ...] = _key(Kind.LIST, (), "further addresses of a highly available directory; any of them may lead")
+    clients_max: int = _key(Kind.COUNT, WIRE.clients_max, "maximum connected clients and servers", low=1)
+    links_max: int = _key(Kind.COUNT, WIRE.links_max, "maximum open connections to other servers", low=2)
 
 
 @define(frozen=True)
@@ -181,7 +188,13 @@ class EtcdSettings:
 
 @define(frozen=True)
 class ClientSettings:
-    endpoints: tuple[str, ...] = _key(Kind.LIST, ("tcp://127.0.0.1:7400",), "addresses of the directory")
+    endpoints: tuple[str, ...] = _key(Kind.LIST, ("tcp://127.0.0.1:7400",), "addresses of the directory, or a cell list")
+    home: str = _key(Kind.TEXT, "", "with cells: the cell that receives all writes; by default client.routing chooses")
+    routing: str = _key(Kind.CHOICE, "consistent", "with cells: how a hash selects the owning cell", choices=ROUTINGS)
+    route_by: str = _key(Kind.CHOICE, "request", "with cells: which groups share an owning cell", choices=ROUTE_BY)
+    ask_others: bool = _key(Kind.FLAG, True, "with cells: search the other cells after a miss")
+    cell_wait_ms: int = _key(Kind.DURATION, 250, "with cells: how long that search waits for a cell", low=1, high=2_000)
+    links_max: int = _key(Kind.COUNT, WIRE.links_max, "maximum open connections to servers, per cell", low=2)
 
 
 @define(frozen=True)
@@ -268,6 +281,10 @@ class Settings:
         values = {"client": client, "directories": directories, "boot": boot, **self.client_limits, **changes}
         values["host"] = values.get("host") or host_label()
         return ClientConfig(**values)
+
+
+def wire_limits(own: DirectorySettings | NodeSettings) -> Limits:
+    return attrs.evolve(WIRE, clients_max=own.clients_max, links_max=own.links_max)
 
 
 def quotas_of(texts: tuple[str, ...], shards: int = 1) -> tuple[tuple[str, int], ...]:

@@ -12,6 +12,8 @@ PATHS: Final = frozenset(
     [f"{section}.{name}" for section in ("directory", "node") for name in ("bind", "advertise", "metrics")]
     + ["node.directories", "node.standbys", "client.endpoints"]
 )
+CELL: Final = re.compile(r"([A-Za-z0-9][A-Za-z0-9_-]{0,62})\s*=(?!\s*(@|[\w-]*\s*=))")
+"""The start of an entry in a cell list."""
 _ADDRESS: Final = re.compile(r"(?:([A-Za-z]+)://)?(\[[0-9a-fA-F:]+\]|[\w.*-]{0,253})(?::([0-9]{1,5}))?/?(#.*)?")
 
 
@@ -25,6 +27,8 @@ def canonical(text: str, path: str = "client.endpoints") -> str:
     text, is_page, listens = text.strip(), path.endswith("metrics"), path.endswith(("bind", "metrics"))
     if not text and path.endswith(("advertise", "metrics")):
         return ""
+    if path in ("client.endpoints", "node.directories") and ((cell := CELL.match(text)) or text.startswith("@")):
+        return f"{cell[1].lower()}={canonical(text[cell.end() :])}" if cell else text
     if text[:6].lower() == "ipc://" and text[6:] and not is_page:
         return f"ipc://{text[6:]}"
     match = _ADDRESS.fullmatch(text)

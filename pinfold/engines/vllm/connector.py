@@ -16,7 +16,7 @@ from .model import Adapters, log
 from .tier import PinfoldTier
 
 OPTIONS: Final = (
-    "endpoint", "tenant", "tier", "keep", "timeout", "threads", "enable_kv_events", "locality", "model", "revision",
+    "endpoint", "cell", "tenant", "tier", "keep", "timeout", "threads", "enable_kv_events", "locality", "model", "revision",
     "revision_file", "handoff_wait",
 )  # fmt: skip
 """The entries of `kv_connector_extra_config` that go to the tier. All others are vLLM's."""

@@ -99,7 +99,7 @@ class PinfoldTier(SecondaryTierManager):
         self, offloading_spec: Any, primary_kv_view: memoryview, tier_type: str, backpressure_detector: Any = None, *,
         endpoint: str | list[str], tenant: str = "default", tier: str = "dram", keep: str = "1GiB", timeout: str = "10s",
         threads: int = 4, enable_kv_events: bool = False, locality: str | None = None, model: str = "", revision: str = "",
-        revision_file: str = "", handoff_wait: str = "2s", vllm_config: Any = None, **newer: Any,
+        revision_file: str = "", handoff_wait: str = "2s", vllm_config: Any = None, cell: str = "", **newer: Any,
     ) -> None:  # fmt: skip
         super().__init__(offloading_spec, primary_kv_view, tier_type, backpressure_detector, **newer)
         self.locality = None if locality is None else Locality(locality)
@@ -110,7 +110,9 @@ class PinfoldTier(SecondaryTierManager):
         identify = partial(tier_identity, path) if self._standalone else partial(engine_identity, vllm_config)
         layout = layout_parts(offloading_spec, self.block_size_bytes)
         self.identity = identify(layout, model=model, revision=revision, revision_file=revision_file)
-        self._chunks = Chunks(endpoint, tier=tier, keep=keep, timeout=timeout, threads=threads, label=model or path, log=log)
+        self._chunks = Chunks(
+            endpoint, tier=tier, keep=keep, timeout=timeout, threads=threads, label=model or path, log=log, cell=cell
+        )
         self._memory = primary_kv_view.cast("B")
         self._jobs: dict[int, Job] = {}
         self._finder = Finder(self)

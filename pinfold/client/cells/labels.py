@@ -1,0 +1,75 @@
+"""Cells issue equal IDs and node names, so results are labeled with their cell, and operations are stripped of the labels."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import cache
+from typing import Any, Final
+
+import attrs
+
+from ...core.evolve import evolve
+from ...core.ids import NO_COPY, CopyId, HoldId, in_cell
+
+NODES: Final = frozenset({"node", "target", "near"})
+OPAQUE: Final = frozenset({"data", "spec", "checksums", "blocks", "counters", "missing"})
+"""Large fields that contain no ID or node name."""
+
+
+@cache
+def _fields(kind: Any) -> tuple[str, ...]:
+    return tuple(each.name for each in attrs.fields(kind) if each.name not in OPAQUE) if attrs.has(kind) else ()
+
+
+def _rewrite(value: Any, change: Callable[[str, Any], Any], field: str = "") -> Any:
+    """Copy `value`, with `change` applied to its IDs and nonempty strings."""
+    kind: Any = type(value)
+    if kind in (CopyId, HoldId, str):
+        return change(field, value) if value and value != NO_COPY else value
+    if kind is tuple:
+        return tuple([_rewrite(item, change, field) for item in value])
+    names = _fields(kind)
+    return evolve(value, **{name: _rewrite(getattr(value, name), change, name) for name in names}) if names else value
+
+
+def label(value: Any, cell: str, addresses: set[str]) -> Any:
+    """Label a result, and add its node addresses to `addresses`."""
+
+    def change(field: str, part: Any) -> Any:
+        if not isinstance(part, str):
+            return in_cell(part, cell)
+        if field == "address":
+            addresses.add(part)
+        return f"{cell}/{part}" if field in NODES else part
+
+    return _rewrite(value, change)
+
+
+def split(node: str) -> tuple[str, str]:
+    """The cell, if any, and the node of `CELL/NODE`."""
+    cell, slash, name = node.partition("/")
+    return (cell.lower(), name) if slash and ":" not in cell else ("", node)
+
+
+def near_in(cell: str, near: str, home: str) -> str:
+    """A preferred node applies only in its own cell, which is the home cell by default."""
+    named, node = split(near)
+    return node if (named or home or cell) == cell else ""
+
+
+def strip(op: Any, cell: str = "", home: str = "") -> tuple[Any, set[str]]:
+    """The operation as `cell` receives it, and the cells that its labels name: "" for an ID without a label."""
+    named = set[str]()
+
+    def change(field: str, part: Any) -> Any:
+        if not isinstance(part, str):
+            named.add(part.cell)
+            return in_cell(part, "")
+        if field == "near":
+            return near_in(cell, part, home)
+        if field in NODES and split(part)[0]:
+            named.add(split(part)[0])
+            return split(part)[1]
+        return part
+
+    return _rewrite(op, change), named

@@ -1,0 +1,184 @@
+"""The loop of a connection over cells. Its thread submits follow-up steps, probes silent cells and rereads the cell list."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from queue import Empty, SimpleQueue
+from typing import Any, Final, TypeVar, cast
+
+from ...core.client.calls import Done, GetGroup, GotGroup, Op
+from ...core.client.state import ClientConfig, ClientState
+from ...core.errors import WorldError
+from ...core.evolve import evolve
+from ...core.ids import NodeName, Peer
+from ...loops.client import Answer, ConnectionEnded
+from ...settings import ClientSettings
+from ...settings.cells import choose, read_cells
+from ...transport.base import Shared
+from .. import calls
+from ..loop import NOTHING, Loop, clock_ms
+from ..nearby import Nearby
+from . import labels
+from .plans import plan
+from .routing import LOG, Cell, Router
+from .running import Call, dispatch, probe
+
+T = TypeVar("T")
+CHORES_MS: Final = 250
+
+
+class CellLoop(Loop):
+    """`open_loop` connects to one cell. The inherited state machine is never stepped."""
+
+    def __init__(
+        self, config: ClientConfig, entries: Sequence[str], options: ClientSettings, open_loop: Callable[[ClientConfig], Loop]
+    ) -> None:
+        self._prepare(config)
+        self._wire = cast(Any, None)
+        self.router, self._open_loop = Router(options), open_loop
+        self._ready = SimpleQueue[Call | None]()
+        self._changing = threading.RLock()
+        self._removed: dict[Cell, int] = {}
+        """Cells that stay open until this time, for calls in flight."""
+        self._probes: dict[Cell, Answer] = {}
+        self._complaint = ""
+        self.set_cells(entries)
+        if self.router.needs_keys:
+            calls.KEY_LISTENERS.append(self.router.note_key)
+        self._thread = threading.Thread(target=self._work, name="pinfold-cells", daemon=True)
+        self._thread.start()
+
+    def set_cells(self, entries: Sequence[str]) -> None:
+        router = self.router
+        with self._changing:
+            self._check(False)
+            listed, cells = read_cells(entries), dict[str, Cell]()
+            for name in filter(None, (router.home, labels.split(self.config.near)[0])):
+                choose(listed, name)
+            known = {(one.name, *sorted(one.loop.config.directories)): one for one in (*router.cells.values(), *self._removed)}
+            try:
+                for name, addresses in sorted(listed.items()):
+                    cells[name] = known.get((name, *sorted(map(Peer, addresses)))) or self._open(name, addresses)
+            except BaseException:
+                self._close([cell for cell in cells.values() if cell not in known.values()], False, 0)
+                raise
+            until = clock_ms() + self.config.timeout_ms
+            self._removed = {cell: self._removed.get(cell, until) for cell in known.values() if cell not in cells.values()}
+            router.cells, self._entries = cells, entries
+
+    def _open(self, name: str, addresses: Sequence[str]) -> Cell:
+        config, token = self.config, os.urandom(8).hex()  # a cell that is added again must see a new client
+        near, client = labels.near_in(name, config.near, self.router.home), config.client.replace(config.boot, token)
+        directories = tuple(map(Peer, addresses))
+        loop = self._open_loop(evolve(config, client=Peer(client), boot=token, directories=directories, near=NodeName(near)))
+        cell = Cell(name, loop, Nearby(loop))
+        self._probes[cell] = probe(cell, (), self.router.options.cell_wait_ms)
+        return cell
+
+    def submit_all(
+        self, ops: Sequence[tuple[Op, Callable[[Done], Any] | None]], timeout_ms: int = 0, *, closing: bool = False
+    ) -> list[Answer]:
+        if os.getpid() != self._process or not isinstance(cast(Any, timeout_ms), int) or timeout_ms < 0:
+            return next(iter(self.router.cells.values())).loop.submit_all(ops, timeout_ms)  # which reports the misuse
+        self._check(closing)
+        deadline_ms = clock_ms() + (timeout_ms or self.config.timeout_ms)
+        begun = [Call(plan(self.router, op), finish, deadline_ms, self._proceed, self._release) for op, finish in ops]
+        dispatch(self.router, [call for call in begun if call.advance()], 1, closing=closing)
+        return [call.answer for call in begun]
+
+    def _release(self, op: Op) -> None:
+        with suppress(ConnectionEnded):
+            self.submit(op, closing=True)
+
+    def _proceed(self, call: Call) -> None:
+        with self._lock:
+            if not self._closed:
+                self._ready.put(call)
+                return
+        dispatch(self.router, [call], 1)
+
+    def _work(self) -> None:
+        chores_ms = 0
+        while True:
+            ready = []
+            with suppress(Empty):
+                ready.append(self._ready.get(timeout=CHORES_MS / 1_000))
+            ready += [self._ready.get() for _ in range(self._ready.qsize())]
+            dispatch(self.router, filter(None, ready), self.router.options.cell_wait_ms)
+            if None in ready:
+                return
+            ready.clear()
+            if clock_ms() >= chores_ms:
+                with self._changing, suppress(ConnectionEnded):
+                    self._chores()
+                chores_ms = clock_ms() + CHORES_MS
+
+    def _chores(self) -> None:
+        self._check(False)
+        for cell in self.router.cells.values():
+            if cell.silent and self._probes[cell].done():
+                self._probes[cell] = probe(cell, (), self.router.options.cell_wait_ms)
+        for cell in [cell for cell, until in self._removed.items() if until <= clock_ms()]:
+            cell.loop.stop(end_session=not self.config.session_name, timeout_ms=CHORES_MS)
+            del self._removed[cell], self._probes[cell]
+        try:
+            if self._entries[0].startswith("@"):
+                self.set_cells(self._entries)
+            self._complaint = ""
+        except (ValueError, WorldError) as error:
+            if self._complaint != str(error) and not self._closed:
+                LOG.warning("pinfold: keeping the previous cell list: %s", error)
+            self._complaint = str(error)
+
+    def close(self, *, end_session: bool, timeout_ms: int) -> None:
+        if os.getpid() != self._process:
+            return
+        with self._changing, self._lock:
+            self._closed = True
+            self._ready.put(None)
+            cells = [*self.router.cells.values(), *self._removed]
+        with suppress(ValueError):
+            calls.KEY_LISTENERS.remove(self.router.note_key)
+        self._close(cells, end_session, timeout_ms)
+        if not self._is_own_thread():
+            self._thread.join(timeout_ms / 1_000)
+
+    def _close(self, cells: list[Cell], end_session: bool, timeout_ms: int) -> None:
+        for cell in cells:
+            cell.loop.stop(end_session=end_session, timeout_ms=min(timeout_ms, CHORES_MS) if cell.silent else timeout_ms)
+        for cell in cells:
+            cell.loop.close(end_session=end_session, timeout_ms=timeout_ms)
+
+    def _is_own_thread(self) -> bool:
+        return super()._is_own_thread() or any(cell.loop._is_own_thread() for cell in self.router.cells.values())
+
+    def collect(self, read: Callable[[ClientState], tuple[T, ...]]) -> tuple[T, ...]:
+        cells = self.router.cells.values()
+        return tuple(item for cell in cells for item in labels.label(cell.loop.collect(read), cell.name, set()))
+
+    @property
+    def shared(self) -> Shared:
+        return next(filter(None, (cell.loop.shared for cell in self.router.cells.values())), NOTHING)
+
+
+class CellNearby:
+    """`Nearby` in the cell that a read would try first."""
+
+    def __init__(self, router: Router) -> None:
+        self._router = router
+
+    def read(self, request: calls.Request[T]) -> T | None:
+        if type(request.op) is not GetGroup or (cell := self._router.first(request.op.group)) is None:
+            return None
+        got = cell.nearby.read(evolve(request, op=self._local(request.op, cell)))
+        return cast("T | None", labels.label(got, cell.name, cell.addresses))
+
+    def view(self, op: GetGroup) -> tuple[GotGroup, Callable[[], bool]] | None:
+        cell = self._router.first(op.group)
+        return labels.label(cell.nearby.view(self._local(op, cell)), cell.name, cell.addresses) if cell else None
+
+    def _local(self, op: GetGroup, cell: Cell) -> GetGroup:
+        return evolve(op, near=NodeName(labels.near_in(cell.name, op.near, self._router.home))) if op.near else op

@@ -1,0 +1,71 @@
+"""Combines the responses of several cells into one."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import attrs
+from attrs import define
+
+from ...core import answers as a
+from ...core.evolve import evolve
+from ...core.ids import HoldId
+
+
+@define
+class SpanningPins(a.PrefixPinned):
+    """Pins in several cells, whose IDs are not consecutive."""
+
+    listed: tuple[HoldId, ...] = ()
+
+    @property
+    def holds(self) -> tuple[HoldId, ...]:
+        return self.listed
+
+
+@define
+class FleetStatus(a.StatusReport):
+    """Totals. `cells` has each cell's own report, or None if the cell is not responding."""
+
+    cells: Mapping[str, a.StatusReport | None] = attrs.Factory(dict)
+
+
+def status(cells: Mapping[str, a.StatusReport | None]) -> FleetStatus:
+    reports = {name: report for name, report in cells.items() if report}
+    totals: dict[str, Any] = {}
+    for field in attrs.fields_dict(a.StatusReport):
+        values = [getattr(report, field) for report in reports.values()]
+        totals[field] = ",".join(dict.fromkeys(values)) if isinstance(values[0], str) else sum(values[1:], values[0])
+    counters: dict[str, int] = {}
+    for name, value in totals["counters"]:
+        counters[name] = max(counters.get(name, 0), value) if "oldest" in name else counters.get(name, 0) + value
+    troubles = {name: report.trouble if report else "not responding" for name, report in cells.items()}
+    totals["trouble"] = "; ".join(f"cell {name}: {trouble}" for name, trouble in troubles.items() if trouble)
+    totals["counters"], totals["clock_ms"] = tuple(sorted(counters.items())), max(one.clock_ms for one in reports.values())
+    totals["holders"] = tuple(sorted(totals["holders"], key=lambda holder: -holder.oldest_ms))
+    return FleetStatus(**totals, cells=cells)
+
+
+def page(pages: Sequence[a.Listed], limit: int) -> a.Listed:
+    """The page ends where any cell has more. It exceeds `limit` only to keep the lines of one group together."""
+    lines = sorted((line for each in pages for line in each.groups), key=lambda line: line.group)
+    ends = [each.last for each in pages if each.more] + ([lines[limit - 1].group] if len(lines) > limit else [])
+    last = min(ends, default=max(each.last for each in pages))
+    return a.Listed(tuple(line for line in lines if line.group <= last), bool(ends), last)
+
+
+def eviction(answers: Sequence[Any]) -> Any:
+    """A cell that keeps the group outweighs one that evicts it, which outweighs one that does not have it."""
+
+    def weight(answer: Any) -> int:
+        if isinstance(answer, a.EvictAccepted):
+            return 2 + answer.waiting
+        return {"UnknownGroup": 0, "AlreadyEvicting": 1}.get(answer.refusal.reason, 4)
+
+    return max(answers, key=weight)
+
+
+def awaited(answers: Mapping[str, a.Awaited]) -> a.Awaited:
+    name, answer = max(answers.items(), key=lambda item: item[1].outcome == "timeout")
+    return evolve(answer, waiting_for=answer.waiting_for and f"{answer.waiting_for} in cell {name}")

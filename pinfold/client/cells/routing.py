@@ -1,0 +1,111 @@
+"""Chooses the cell that owns a group. All clients must agree, so the hashes are part of the compatibility contract."""
+
+from __future__ import annotations
+
+import logging
+from collections import OrderedDict
+from collections.abc import Sequence
+from functools import lru_cache
+from hashlib import blake2b
+from threading import Lock
+from time import monotonic
+from typing import Any, Final
+
+from attrs import define, field
+
+from ...core.ids import GroupId, Key
+from ...settings import ClientSettings
+from ...settings.cells import ROUTE_BY, ROUTINGS
+from ..loop import CallFailed, Loop
+from ..nearby import Nearby
+
+REMEMBERED_MAX: Final = 131_072
+WARN_S: Final = 60.0
+LOG: Final = logging.getLogger("pinfold.cells")
+
+
+def _hash(data: bytes) -> int:
+    return int.from_bytes(blake2b(data, digest_size=8, person=b"pinfold-cell-1").digest(), "big")
+
+
+@lru_cache(maxsize=4_096)
+def owner_of(token: bytes, names: Sequence[str], routing: str) -> str:
+    """`token` has at least two bytes. `names` is a sorted tuple."""
+    if routing == "consistent":
+        return max(names, key=lambda name: _hash(token + name.encode()))
+    number = int.from_bytes(token[:2], "big")
+    return names[number % len(names) if routing == "modulo" else number * len(names) >> 16]
+
+
+@define(eq=False)
+class Cell:
+    name: str
+    loop: Loop
+    nearby: Nearby
+    silent: bool = False
+    """A lookup has timed out. Until a background probe succeeds, only calls that need this cell use it."""
+    addresses: set[str] = field(factory=set)
+    _quiet_until: float = 0.0
+
+    def note(self, failed: CallFailed | None) -> None:
+        """Record the outcome of a probe."""
+        if failed and self.silent and monotonic() >= self._quiet_until:
+            self._quiet_until = monotonic() + WARN_S
+            LOG.warning("pinfold: lookups skip cell %s until it responds (%s)", self.name, failed)
+        self.silent = failed is not None
+
+
+class Router:
+    """The current cells, and where groups belong and were last found. Thread-safe."""
+
+    def __init__(self, options: ClientSettings) -> None:
+        for name, choices in (("routing", ROUTINGS), ("route_by", ROUTE_BY)):
+            if getattr(options, name) not in choices:
+                raise ValueError(f"{name} must be one of {', '.join(choices)}, not {getattr(options, name)!r}")
+        if options.home and (options.routing, options.route_by) != (ROUTINGS[0], ROUTE_BY[0]):
+            raise ValueError("a home cell receives all writes: pass either home, or routing and route_by")
+        self.options, self.home = options, options.home.strip().lower()
+        self.cells: dict[str, Cell] = {}
+        """Sorted by name. Replaced, never modified."""
+        self._lock = Lock()
+        self._tokens = OrderedDict[GroupId, bytes]()
+        self._found = OrderedDict[GroupId, str]()
+
+    def _remember(self, table: OrderedDict[GroupId, Any], group: GroupId, value: Any) -> None:
+        with self._lock:
+            table[group] = value
+            table.move_to_end(group)
+            if len(table) > REMEMBERED_MAX:
+                table.popitem(last=False)
+
+    @property
+    def needs_keys(self) -> bool:
+        return self.options.route_by in ("model", "layer")
+
+    def note_key(self, group: GroupId, key: Key) -> None:
+        """Operations carry only group IDs, which reveal neither the model nor the layer."""
+        fields = (key.tenant, key.model) if self.options.route_by == "model" else key.layers
+        self._remember(self._tokens, group, _hash(ascii(fields).encode()).to_bytes(8, "big"))
+
+    def note_found(self, group: GroupId, cell: Cell) -> None:
+        if group in self._found or cell is not self.owner(group):
+            self._remember(self._found, group, cell.name)
+
+    def owner(self, group: GroupId) -> Cell | None:
+        """The cell that receives the group's writes. None if that depends on a key that the caller has not supplied."""
+        cells, by = self.cells, self.options.route_by
+        if self.home:
+            return cells[self.home]
+        token = self._tokens.get(group) if self.needs_keys else group[:2] if by == "request" else group[2:]
+        return None if token is None else cells[owner_of(token, tuple(cells), self.options.routing)]
+
+    def first(self, group: GroupId) -> Cell | None:
+        """The cell to read from first."""
+        found = self.cells.get(self._found.get(group, ""))
+        return found if found and not found.silent else self.owner(group)
+
+    def others(self, group: GroupId, asked: Cell | None) -> list[Cell]:
+        """The cells to search after a miss, the owner first."""
+        owner = self.owner(group)
+        cells = self.cells.values() if self.options.ask_others or owner is None else [owner]
+        return sorted((cell for cell in cells if cell is not asked and not cell.silent), key=lambda cell: cell is not owner)

@@ -1,0 +1,53 @@
+"""The cell list: `NAME=ADDRESS` entries, or `@FILE` with such entries. A name repeats for each standby."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final
+
+from .addresses import CELL, canonical
+from .files import read_text
+
+Cells = dict[str, tuple[str, ...]]
+"""Each cell's directory addresses, in the order listed."""
+ROUTINGS: Final = ("consistent", "modulo", "range")
+ROUTE_BY: Final = ("request", "model", "layer", "group")
+
+
+def entries_of(endpoints: str | Iterable[str]) -> list[str]:
+    return [part.strip() for text in ([endpoints] if isinstance(endpoints, str) else endpoints) for part in text.split(",")]
+
+
+def names_cells(entries: Iterable[str]) -> bool:
+    return any(entry.startswith("@") or CELL.match(entry) for entry in entries)
+
+
+def read_cells(endpoints: str | Iterable[str]) -> Cells:
+    """Raises ValueError."""
+    entries = entries_of(endpoints)
+    if len(entries) == 1 and entries[0].startswith("@"):
+        try:
+            text = read_text(Path(entries[0][1:]).expanduser())
+        except OSError as error:
+            raise ValueError(f"cannot read the cell list {entries[0][1:]}: {error.strerror}") from None
+        entries = entries_of(re.sub(r"(^|\s)#.*", "", line) for line in text.splitlines())
+    cells: Cells = {}
+    for entry in filter(None, entries):
+        if not CELL.match(entry):
+            raise ValueError(f"invalid cell {entry[:80]!r}: expected NAME=tcp://HOST:PORT, with letters, digits, '-' or '_'")
+        name, _, address = canonical(entry).partition("=")
+        if any(address in known for known in cells.values()):
+            raise ValueError(f"the cell list contains {address} twice")
+        cells[name] = (*cells.get(name, ()), address)
+    if not cells:
+        raise ValueError("the cell list is empty")
+    return cells
+
+
+def choose(cells: Iterable[str], name: str) -> str:
+    """The listed cell of this name, which is case-insensitive. Raises ValueError."""
+    if (found := str(name).strip().lower()) not in cells:
+        raise ValueError(f"unknown cell {name!r}: the cell list has {', '.join(cells)}")
+    return found
