@@ -96,6 +96,7 @@ LARGE: dict[str, str] = {
     "loops/directory.py": "one turn, and the ways in which a term ends",
     "pinfold/processes/cluster.py": "one cluster of processes, from its files to its end",
     "pinfold/client/__init__.py": "all calls of a connection, each of a few lines",
+    "pinfold/settings/__init__.py": "the schema of all settings",
     "pinfold/testing/stores.py": "one kit, one class to subclass",
     "pinfold/testing/tiers.py": "one kit, and its second half for tiers that outlive their process",
     "pinfold/testing/bad_stores.py": "a list of small classes, each with one flaw",
