@@ -40,6 +40,7 @@ nav:
       - docs/operations/deployment.md
       - docs/operations/capacity.md
       - docs/operations/cells.md
+      - docs/operations/tenants.md
       - docs/operations/security.md
       - docs/operations/monitoring.md
       - docs/operations/troubleshooting.md

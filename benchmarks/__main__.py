@@ -14,6 +14,7 @@ first_token     time to first token of a small transformer (not with --quick)
 replay_rate     a trace on a cluster, against an earlier commit (not with --quick)
 usable_hits     usable prefix hits of a full cache; only where it is named
 cells           directory CPU of two cells against one, and a capacity model (only if named)
+tenants         read latency next to a bulk writer, with and without limits (only if named)
 hit_rate        hit rate by group size and capacity (only if named)
 
 Data goes into the temporary folder; set TMPDIR to use another disk.
@@ -36,7 +37,7 @@ from benchmarks.measure import FULL, QUICK, Found, python, say
 
 SHORT = ("full_cache", "cache_rate", "bytes_rate", "metadata_rate", "step_rate", "wire_rate", "growth")
 LONG = (*SHORT, "first_token", "replay_rate")
-SECTIONS = (*LONG, "usable_hits", "hit_rate", "keys_rate", "cells")
+SECTIONS = (*LONG, "usable_hits", "hit_rate", "keys_rate", "cells", "tenants")
 
 
 def _end(number: int, _frame: FrameType | None) -> None:

@@ -11,6 +11,7 @@ from attrs import define
 from .commands import Spec
 from .errors import Refusal
 from .ids import Cause, CopyId, GroupId, HoldId, HoldKind, NodeName, Peer, Reason, Role, SessionId, State, Tier
+from .limits import TenantLimits
 from .plain import added
 from .reports import Symptom, TierFill
 
@@ -188,6 +189,14 @@ class PurgeAccepted:
 
 
 @define
+class LimitsSet:
+    """A tenant's limits after a change."""
+
+    limits: TenantLimits
+    revision: int
+
+
+@define
 class CommandCancelled:
     """The command had not been applied, and now never will be."""
 
@@ -205,7 +214,7 @@ class Refused:
 ItemAnswer = (
     Created | Joined | Exists | Pinned | PrefixPinned | Referred | Released | MoveAccepted | MoveCancelled | ReplicaAccepted
     | ReplicaDropped | EvictAccepted | RequestReleased | DrainAccepted | PurgeAccepted | CommandCancelled
-    | Refused
+    | LimitsSet | Refused
 )  # fmt: skip
 
 
@@ -412,6 +421,8 @@ class StatusReport:
     """The metadata backend, or "" if unknown."""
     holders: tuple[Holder, ...] = ()
     """The owners of the oldest holds, oldest first."""
+    limits: tuple[TenantLimits, ...] = added(())
+    """The tenant limits that were set at run time."""
 
 
 @define

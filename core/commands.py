@@ -201,6 +201,19 @@ class Purge:
 
 
 @define
+class SetLimits:
+    """Change a tenant's `TenantLimits`. None keeps a limit, and 0 or "" removes it. Returns `LimitsSet`."""
+
+    tenant: str
+    read_bytes_per_s: int | None = None
+    write_bytes_per_s: int | None = None
+    requests_per_s: int | None = None
+    priority: str | None = None
+    quota_bytes: int | None = None
+    records: int | None = None
+
+
+@define
 class Cancel:
     """Sent with another command's sequence number: returns that command's result, or ensures that it is never applied."""
 
@@ -220,6 +233,7 @@ Body = (
     | ReleaseRequest
     | Drain
     | Purge
+    | SetLimits
     | Cancel
 )
 

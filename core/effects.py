@@ -27,7 +27,8 @@ NODE_LEASES: Final = "node_leases"
 MARKS: Final = "marks"
 RESTORED: Final = "restored"
 PURGES: Final = "purges"
-TABLES: Final = (META, GROUPS, HOLDS, SESSIONS, ANSWERS, NODES, SESSION_LEASES, NODE_LEASES, MARKS, RESTORED, PURGES)
+TENANTS: Final = "tenants"
+TABLES: Final = (META, GROUPS, HOLDS, SESSIONS, ANSWERS, NODES, SESSION_LEASES, NODE_LEASES, MARKS, RESTORED, PURGES, TENANTS)
 
 Write = tuple[str, Any, Any]
 """`(table, key, record)`: put `record` (an attrs record, or a tuple of plain values) under `key` (str, bytes, int or a tuple of

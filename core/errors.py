@@ -92,7 +92,7 @@ REFUSALS: Final[dict[str, ReasonInfo]] = {
     "DeadlineReached": ReasonInfo(False, _N, 3, "the call timed out; the outcome may be unknown"),
     "Unreachable": ReasonInfo(True, _A, 4, "the peer did not respond; the call had no effect"),
     "BreakerOpen": ReasonInfo(True, _A, 4, "the circuit breaker is open after repeated failures of the peer"),
-    "RateLimited": ReasonInfo(True, _A, 1, "the client-side rate limit was reached"),
+    "RateLimited": ReasonInfo(True, _A, 1, "a rate limit of the client or of the tenant was reached"),
     "AttemptsUsed": ReasonInfo(True, _A, 1, "the retry limit was reached"),
     "Degraded": ReasonInfo(True, _N, 1, "refused by the configured degradation mode"),
     "Cancelled": ReasonInfo(True, _N, 1, "the caller cancelled the call; it had no effect"),

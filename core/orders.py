@@ -7,6 +7,7 @@ from attrs import define
 
 from .commands import Spec
 from .ids import CopyId, NodeName, Peer, Tier
+from .limits import TenantLimits
 from .plain import added
 from .reports import Lasting
 
@@ -156,6 +157,9 @@ class HeartbeatSeen:
     incarnation: int
     inventory: bool
     heard: tuple[Lasting, ...] = ()
+    limits: tuple[TenantLimits, ...] = added(())
+    shares: tuple[tuple[str, int], ...] = added(())
+    """The node's part of each tenant's read limit, in millionths. `*` applies to unlisted tenants."""
 
 
 @define

@@ -97,6 +97,8 @@ class Heartbeat:
     symptoms: tuple[Symptom, ...] = added(())
     listing: tuple[NodeName, ...] = added(())
     """Shared stores whose scan is still running."""
+    demands: tuple[tuple[str, int, int], ...] = added(())
+    """Per tenant, since the last heartbeat: the millionths of its read limit that it could use here, and its throttled reads."""
 
 
 class Condition(IntEnum):

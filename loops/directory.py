@@ -25,17 +25,20 @@ from ..core import answers, commands, events, reports
 from ..core.client.numbers import gives_back
 from ..core.directory import Directory
 from ..core.directory.state import DirectoryConfig
+from ..core.directory.tenants import count_throttled
 from ..core.directory.turn import OF_OTHERS
 from ..core.driver import Driver, TermEnded
 from ..core.effects import META, NODES, Ready, Reply
 from ..core.errors import Refusal
 from ..core.ids import Peer
+from ..core.limits import limits_of
 from ..transport.base import PolledWire
 from . import TURN_MS_MAX, Host
 from .figures import DirectoryFigures, may_see, named
 from .logs import Log, fields_of
 from .roles import FORBIDDEN, REPORTS, Roles
 from .speaker import Speaker
+from .throttle import Throttle, request_cost, tenant_named
 
 TAKES: Final = frozenset(get_args(events.DirectoryEvent))
 """The messages that a directory takes. Any other one is a peer's mistake, and must not end the process."""
@@ -47,6 +50,9 @@ READ_MS_MAX: Final = 100
 
 STEP_MS_MAX: Final = 100
 """And so long it steps: one input may be of hundreds of commands, and whoever renews a lease meanwhile waits for them all."""
+
+HOLD_MS: Final = 100
+"""How long a throttled request waits here."""
 
 RESTART_PAUSE_MS: Final = 100
 """Before the first new start after a failed commit; it doubles."""
@@ -119,6 +125,7 @@ class DirectoryLoop:
         self._inbox: deque[tuple[Peer, Any, int]] = deque()
         """What has come, from whom, and when (us)."""
         self._renewals: list[tuple[Peer, Any, int]] = []
+        self._throttle = Throttle(HOLD_MS, lambda own, message: request_cost(self.machine.state, own, message), self._answer)
         self._failed = 0
         """Terms in a row that have ended by a commit of unknown end."""
         self._claimed = 0
@@ -272,7 +279,8 @@ class DirectoryLoop:
         """When the loop wants a turn though nothing has arrived; None: not for itself."""
         if self._inbox:
             return 0
-        return self.driver.alarm if self.begun else self._trouble_until
+        alarms = self.driver.alarm if self.begun else self._trouble_until, self._throttle.due_ms
+        return alarms[0] if alarms[1] is None else min([alarm for alarm in alarms if alarm is not None])
 
     def _turn(self) -> None:
         wire = self._wire
@@ -292,6 +300,9 @@ class DirectoryLoop:
         while self._inbox and len(others) < self.limits.batch_max and self.now() - now <= STEP_MS_MAX:
             source, message, since = self._inbox.popleft()
             others.append((source, message, since))
+            if not self.machine.state.tenants or self._is_within_rate(source, message, now):
+                self._take(source, message, now)
+        for source, message in self._throttle.released(now) if self._throttle.buckets else ():
             self._take(source, message, now)
         alarm = self.driver.alarm if self.begun else None
         if alarm is not None and alarm <= now:
@@ -300,6 +311,18 @@ class DirectoryLoop:
             self._flush()
             self.figures.said("renewal", renewals, self._host.clock_us())
             self.figures.said("answer", others, self._host.clock_us())
+
+    def _is_within_rate(self, source: Peer, message: Any, now: int) -> bool:
+        """False: the throttle has the message. Session calls, releases and empty lookups (health probes) always pass."""
+        if is_reserved(message) or type(message) is commands.OpenSession or getattr(message, "groups", None) == ():
+            return True
+        state, throttle = self.machine.state, self._throttle
+        tenant = (self._roles and self._roles.tenant_of(source)) or tenant_named(state, message)
+        limits = limits_of(state.tenants, tenant)
+        passes = not (tenant and limits.requests_per_s) or throttle.admits(tenant, limits, source, message, now)
+        count_throttled(state, tenant, throttle.delayed.pop(tenant, 0))
+        throttle.spent.clear()
+        return passes
 
     def _flush(self) -> None:
         """One commit for all that was stepped, and how long it took."""

@@ -21,7 +21,7 @@ from typing import Any, Final
 from ..backends.tiers.bytework import subject
 from ..core.answers import Holder, Located
 from ..core.commands import Command, Locate
-from ..core.directory.quotas import quota_of
+from ..core.directory.quotas import quota_of, records_of
 from ..core.directory.state import DirectoryConfig, DirectoryState, GroupRecord, Hold
 from ..core.directory.table import MOVING
 from ..core.effects import (
@@ -209,9 +209,11 @@ class DirectoryFigures(Figures):
             flat[f"store_room.{store.name}"] = store.capacity * SLOT_BYTES
             flat[f"store_used.{store.name}"] = state.used.get(store.name, 0) * SLOT_BYTES
         for tenant in nlargest(TENANTS_TOLD, state.taken, key=state.taken.__getitem__):
-            flat[f"tenant_room.{tenant}"] = quota_of(config, tenant) * SLOT_BYTES
+            flat[f"tenant_room.{tenant}"] = quota_of(config, tenant, state.tenants) * SLOT_BYTES
             flat[f"tenant_used.{tenant}"] = state.taken[tenant] * SLOT_BYTES
-        return flat
+            flat[f"tenant_records.{tenant}"] = state.records[tenant]
+            flat[f"tenant_records_max.{tenant}"] = records_of(state, config, tenant)
+        return flat | {f"tenant_throttled.{tenant}": state.throttled.get(tenant, 0) for tenant in state.tenants}
 
     def holders(self, state: DirectoryState, now_us: int, whose: str = "") -> tuple[Holder, ...]:
         """Who has the oldest holds, of those whose names begin with `whose`."""

@@ -38,6 +38,7 @@ class Health:
         self._machine = machine
         self._wire = wire
         self._now = now
+        self.demands: Callable[[int], tuple[tuple[str, int, int], ...]] = lambda _now: ()
         self._lease_ms = 0
         self._renewed: dict[str, int] = {}  # by directory
         self._beat: dict[str, int] = {}  # by directory: when its oldest unanswered heartbeat left
@@ -52,7 +53,8 @@ class Health:
         if type(message) is Heartbeat:
             self._beat.setdefault(target, self._now())
             symptoms = (*self._of_directory(target), *self._of_storage(), *self._of_peers())
-            message = evolve(message, symptoms=symptoms, listing=tuple(self._listings.values()))
+            demands = self.demands(self._now())
+            message = evolve(message, symptoms=symptoms, listing=tuple(self._listings.values()), demands=demands)
         elif type(message) is requests.Read:
             self._awaited.setdefault(target, self._now())
         self._wire.send(target, message)

@@ -22,6 +22,7 @@ from ..transport.base import MIB
 from ..transport.envelope import VERSION
 from ..transport.landing import Spots
 from ..transport.runs import Destination
+from .isolation import ONLINE, Isolation, delay_ms
 
 if TYPE_CHECKING:
     from ..backends.tiers.dram import DramTier
@@ -64,11 +65,27 @@ class Intake:
         self._notice_ms = self._moved_ms = self._held = 0
         self.has_worked = False
         """Storage I/O has completed since the last notices."""
+        self.isolation: Isolation | None = None
+        self.has_paused_bulk = False
+        self._bulk_bytes = 0
+        self._waiting_since: dict[Peer, int] = {}
         wire.sink = self._destination
 
     # ---- writes ----------------------------------------------------------------------------------------------
 
+    def begin_turn(self) -> None:
+        self._bulk_bytes, self.has_paused_bulk = 0, False
+
     def _destination(self, source: Peer, write: Write, sizes: Sequence[int], waited_ms: int) -> Destination | None:
+        """Low-priority tenants' sockets are read for one slice per loop iteration."""
+        if not (self.isolation and self.isolation.table and self.isolation.limits(write).priority == "low"):
+            return self._place(source, write, sizes, waited_ms)
+        self.has_paused_bulk = self._bulk_bytes >= self._machine.config.fetch_bytes
+        destination = None if self.has_paused_bulk else self._place(source, write, sizes, waited_ms)
+        self._bulk_bytes += sum(sizes) if destination else 0
+        return destination
+
+    def _place(self, source: Peer, write: Write, sizes: Sequence[int], waited_ms: int) -> Destination | None:
         copies = self._machine.state.copies
         copy = copies.get(write.copy)
         reason, check = why_unwritable(copy, source)
@@ -126,10 +143,11 @@ class Intake:
             if self._reads.keys() != {stalled}:
                 self._wire.shed(stalled)
                 self._reads.pop(Peer(stalled), None)
-        for client in list(self._reads):
+        for client in self._in_order(now_ms):
             if total >= READ_BYTES or free <= 0:
                 break
             reads = self._reads.pop(client)
+            self._waiting_since.pop(client, None)
             while reads and free > 0 and total < READ_BYTES and held[client] < CLIENT_BYTES:
                 read = reads.pop(next(iter(reads)))
                 if (client, read.token) not in running:
@@ -140,6 +158,14 @@ class Intake:
             if reads:
                 self._reads[client] = reads
         self._wire.reports_sending = bool(self._reads)
+
+    def _in_order(self, now_ms: int) -> list[Peer]:
+        """Clients by the deadline of their next read."""
+        if not (self.isolation and self.isolation.table):
+            return list(self._reads)
+        since = self._waiting_since = {client: self._waiting_since.get(client, now_ms) for client in self._reads}
+        limits = {client: self.isolation.limits(next(iter(reads.values()))) for client, reads in self._reads.items()}
+        return sorted(since, key=lambda client: since[client] + delay_ms(ONLINE, limits[client]))
 
     def _size(self, copy_id: CopyId, blocks: Sequence[int]) -> int:
         copy = self._machine.state.copies.get(copy_id)

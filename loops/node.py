@@ -28,6 +28,7 @@ from ..transport.base import PolledWire
 from . import TURN_MS_MAX, Host
 from .figures import NodeFigures, named
 from .health import Health
+from .isolation import Isolation
 from .logs import Log, fields_of
 from .roles import Roles
 from .speaker import ReportBatcher
@@ -57,6 +58,7 @@ class PolledWork(ByteWork, Protocol):
     waited and how long it took, in us."""
 
     worked: Callable[[Transfer, int, int], None] | None
+    urgency: Callable[[Transfer], tuple[int, bool]] | None
 
     def poll(self) -> Sequence[events.Completion]: ...
 
@@ -104,7 +106,10 @@ class NodeLoop:
         self._read_again = read_again
         self._limits = limits
         self._damaged: tuple[Damage, ...] = ()
-        self._patient: deque[tuple[Peer, requests.Read]] = deque()
+        self._isolation = isolation = Isolation(machine, self._answer)
+        self._health.demands, bytework.urgency = isolation.demands, isolation.urgency
+        if intake is not None:
+            intake.isolation = isolation
         self._incarnation = 0
         self._holder = Peer("")
         self._heard_ms = dict.fromkeys(machine.config.directories, self.now())
@@ -209,31 +214,37 @@ class NodeLoop:
     @property
     def due_ms(self) -> int | None:
         """When the loop wants a turn though nothing has arrived; None: not for itself."""
-        if self._patient:
+        if self._isolation.background or (self._intake is not None and self._intake.has_paused_bulk):
             return 0
-        alarm = self.driver.alarm
+        alarm, throttled = self.driver.alarm, self._isolation.throttle.due_ms
+        if throttled is not None:
+            alarm = throttled if alarm is None else min(alarm, throttled)
         return alarm if self._end_by is None or alarm is None else min(alarm, self._end_by)
 
     def _turn(self) -> None:
         wire, host, due = self._wire, self._host, self.due_ms
         wait = TURN_MS_MAX if due is None else min(max(0, due - self.now()), TURN_MS_MAX)
+        if self._intake is not None:
+            self._intake.begin_turn()
         messages = wire.poll(wait, (self._bytework.fileno(), *host.fds))
         host.look(wire.ready_fds)
         self.figures.turn_us = host.clock_us()
         while self._found:
             self.step(self._found.popleft().event(Tier.SSD, compared=False))
-        most = self.machine.config.reads_max  # beyond that the machine refuses
+        isolation, now = self._isolation, self.figures.turn_us // 1_000
         for count, (source, message) in enumerate(messages, 1):
-            if isinstance(message, requests.Read) and message.patient and len(self._patient) < most:
-                self._patient.append((source, message))
-            elif isinstance(message, requests.Read) and self._intake is not None:
-                self._intake.queue(source, message)
-            else:
+            if type(message) is requests.Read:
+                if not isolation.table or isolation.admits(source, message, self._caller(source), now):
+                    self._schedule(source, message, now)
+            elif not (isolation.table and type(message) is requests.Write and isolation.defers(source, message, now)):
                 self._take(source, message)
             if count % MESSAGES_MAX == 0:
                 self._work()
+        for source, message in isolation.throttle.released(now) if isolation.throttle.buckets else ():
+            self._schedule(source, message, now)
         self._serve_reads()
-        self._serve_patient()
+        for source, message in isolation.deferred(now) if isolation.background else ():
+            self._start(source, message)
         for unreachable in wire.unreachable():
             self.step(unreachable)
         for problem in wire.take_problems():
@@ -252,14 +263,22 @@ class NodeLoop:
         for source, message in self._intake.admitted(self.now()) if self._intake is not None else ():
             self._take(source, message)
 
-    def _serve_patient(self) -> None:
-        """Other nodes read when everybody else has been heard, and little in each turn: nobody waits for all that they fetch."""
-        left = self.machine.config.fetch_bytes
-        while self._patient and left > 0:
-            source, message = self._patient.popleft()
-            copy = self.machine.state.copies.get(message.copy)
-            left -= 0 if copy is None else copy.spec.size_bytes * len(message.blocks) // max(1, len(copy.spec.sizes))
-            self._take(source, message)
+    def _caller(self, source: Peer) -> str:
+        return "" if self._roles is None else self._roles.tenant_of(source)
+
+    def _schedule(self, source: Peer, read: requests.Read, now: int) -> None:
+        if not ((read.patient or self._isolation.table) and self._isolation.defers(source, read, now)):
+            self._start(source, read)
+
+    def _start(self, source: Peer, request: requests.Read | requests.Write) -> None:
+        if self._intake is not None and type(request) is requests.Read and not request.patient:
+            self._intake.queue(source, request)
+        else:
+            self._take(source, request)
+
+    def _answer(self, source: Peer, message: Any, refusal: Refusal) -> None:
+        refused = requests.NodeRefused(self._name, message.token, getattr(message, "copy", NO_COPY), refusal)
+        self.driver.hold(Ready(reply=(Reply(source, refused),), alarm=self.driver.alarm))
 
     def _tell_silence(self) -> None:
         """Whoever has started a node with a wrong endpoint, or before its directory, sees why nothing happens."""
@@ -309,6 +328,8 @@ class NodeLoop:
             if source in self._heard_ms:
                 # Who waits for its name asks again when the other one's lease is over.
                 self._heard_ms[source] = self.now() + getattr(message, "left_ms", 0)
+                if type(message) is orders.HeartbeatSeen:
+                    self._isolation.update(message)
             self._health.received(source, message)
             self.step(message)
             return
@@ -324,9 +345,7 @@ class NodeLoop:
         if isinstance(heard, Refusal):
             self._refuse(source, message, "refused a request", f"{heard.reason}: not permitted for the sender's key")
             if not isinstance(message, requests.HaveRead):
-                copy = getattr(message, "copy", NO_COPY)
-                refused = requests.NodeRefused(self._name, message.token, copy, heard)
-                self.driver.hold(Ready(reply=(Reply(source, refused),), alarm=self.driver.alarm))
+                self._answer(source, message, heard)
         elif isinstance(message, requests.NodeStat) and not roles.sees_all(source):
             ready = self.machine.step(message, self.now())
             told = [Reply(source, evolve(reply.message, guards=(), jobs=())) for reply in ready.reply]
@@ -402,7 +421,7 @@ class NodeLoop:
     def flat(self) -> dict[str, int]:
         """All that loop and wire count, and how much there is of what."""
         own, queued = self.figures.all(self.machine.state), self._intake.waiting if self._intake else 0
-        own |= {"waiting": len(self._patient) + queued, "ready": int(not self.why_not_ready())}
+        own |= {"waiting": len(self._isolation.background) + queued, "ready": int(not self.why_not_ready())}
         return named(own, self._wire.counters)
 
     def _with_counters(self, ready: Ready) -> Ready:

@@ -92,6 +92,11 @@ class Roles:
         """Whether a process may read all memory of a node by itself, where only groups of `tenant` come into it ("": of all)."""
         return self._of(source) in ((ADMIN, ""), (CLIENT, tenant))
 
+    def tenant_of(self, source: str) -> str:
+        """The tenant of a client's key; "" for other roles."""
+        kind, name = self._of(source)
+        return name if kind == CLIENT else ""
+
     def sessions_of(self, source: str) -> str:
         """How the names of the sessions begin of which it may know."""
         kind, name = self._of(source)

@@ -24,6 +24,7 @@ from .core.answers import (
     Holder,
     HoldLine,
     Joined,
+    LimitsSet,
     Listed,
     Located,
     Missing,
@@ -47,6 +48,7 @@ from .core.client.state import ClientConfig, Degradation
 from .core.commands import Spec
 from .core.errors import PinfoldError, Refusal, RefusalError, WorldError
 from .core.ids import Cause, CopyId, HoldId, HoldKind, Key, Layout, MovePolicy, Reason, Role, State, Tier
+from .core.limits import TenantLimits
 from .core.reports import Part, Symptom, TierFill
 from .core.requests import NodeStatus
 from .platforms import IS_LINUX
@@ -78,10 +80,12 @@ __all__ = [
     "Advice", "AsyncConnection", "AsyncWriter", "Awaited", "CallFailed", "Cause", "ClientConfig", "CommandCancelled",
     "ConfigError", "Connection", "ConnectionEnded", "CopyId", "CopyLine", "Costs", "Created", "Degradation", "Described", "Done",
     "DrainAccepted", "EvictAccepted", "Exists", "Explained", "GotGroup", "GroupLine", "HoldId", "HoldKind", "HoldLine", "Holder",
-    "Joined", "Key", "Layout", "Listed", "LocalCache", "Located", "Missing", "MisuseError", "MoveAccepted", "MoveCancelled",
+    "Joined", "Key", "Layout", "LimitsSet",
+    "Listed", "LocalCache", "Located", "Missing", "MisuseError", "MoveAccepted", "MoveCancelled",
     "MovePolicy", "NodeLine", "NodeStatus", "Part", "PinfoldError", "Pinned", "PrefixPinned", "PurgeAccepted", "PutDone",
     "Reason", "Referred", "Refusal", "RefusalError", "Refused", "Released", "ReplicaAccepted", "ReplicaDropped",
-    "RequestReleased", "Role", "Route", "Spec", "State", "StatusReport", "StoreError", "Symptom", "Tier", "TierError", "TierFill",
+    "RequestReleased", "Role", "Route", "Spec", "State", "StatusReport", "StoreError", "Symptom", "TenantLimits",
+    "Tier", "TierError", "TierFill",
     "Worker", "WorldError", "Writer", "advise", "chain_keys", "connect", "connect_async", "shared_buffer",
 ]  # fmt: skip
 

@@ -20,7 +20,7 @@ from attrs import frozen
 
 from ...core.directory.state import OWN, Meta, Restored
 from ...core.driver import Outcome
-from ...core.effects import MARKS, META, PURGES, RESTORED, Write
+from ...core.effects import MARKS, META, PURGES, RESTORED, TENANTS, Write
 from ...core.evolve import evolve
 from ..base import MetadataStore, StoreForeign, StoreIdentity
 
@@ -86,16 +86,16 @@ class CeilingStore(MetadataStore):
         return self._inner.tables
 
     def commit(self, writes: Sequence[Write]) -> Outcome:
-        """Forget all but numbers, marks and purges. Not DONE if a purge can't be written, or a number is above the ceiling and no
-        higher one can."""
+        """Forget all but numbers, marks, purges and tenant limits. Not DONE if one of the last two can't be written, or a
+        number is above the ceiling and no higher one can."""
         for write in writes:
             if write[0] == META:
                 self._meta = write[2]
-            elif write[0] in (MARKS, PURGES):
+            elif write[0] in (MARKS, PURGES, TENANTS):
                 self._kept[write[:2]] = write
                 self._next = 0
         self._look()
-        while purges := [kept for kept in self._kept if kept[0] == PURGES]:
+        while purges := [kept for kept in self._kept if kept[0] != MARKS]:
             if (outcome := self._settle(self._write())) is not Outcome.DONE:
                 for kept in purges:
                     self._kept.pop(kept, None)
@@ -112,7 +112,7 @@ class CeilingStore(MetadataStore):
         if self._writing is not None:
             self._settle(self._writing)
         for table, key, record in self._inner.scan():
-            if table not in (META, MARKS, RESTORED, PURGES):
+            if table not in (META, MARKS, RESTORED, PURGES, TENANTS):
                 what = f"store {self.identity.store_id} has records, which the in-memory metadata backend cannot use"
                 raise StoreForeign(f"{what}: run `pinfold restore --from-nodes` to set them aside and rebuild")
             yield table, key, record

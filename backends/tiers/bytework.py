@@ -12,6 +12,7 @@ from __future__ import annotations
 import os
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping
+from operator import attrgetter
 from threading import Condition as Gate
 from threading import RLock, Thread, get_ident
 from time import monotonic, monotonic_ns
@@ -46,6 +47,8 @@ RUN_RELEASES: Final = 16
 RUN_BYTES: Final = 32 << 20
 RUN_JOBS: Final = 64
 """Limits of the writes that share one sync."""
+YIELD_S: Final = 0.002
+_DUE: Final = attrgetter("due_ns")
 
 
 class InlineByteWork:
@@ -120,6 +123,8 @@ class _Job:
     behind: int = 0
     """The number of its copies for which other work comes first: each copy has a queue."""
     asked_ns: int = field(factory=monotonic_ns)
+    due_ns: int = 0
+    is_bulk: bool = False
 
 
 class ThreadedByteWork:
@@ -135,6 +140,9 @@ class ThreadedByteWork:
     """
 
     worked: Callable[[Transfer, int, int], None] | None = None
+    urgency: Callable[[Transfer], tuple[int, bool]] | None = None
+    """Gives a job's deadline in ms from now, and whether it is a bulk write. Workers take the earliest deadline first. Until its
+    deadline, a bulk write also waits while local reads are queued."""
 
     def __init__(
         self, tiers: Mapping[Tier, ByteTier], stores: Mapping[NodeName, ByteTier] | None = None, *, workers: int = 2,
@@ -174,6 +182,8 @@ class ThreadedByteWork:
             self._run_now(work)
             return
         job = self._job(work)
+        delay_ms, job.is_bulk = (0, False) if self.urgency is None else self.urgency(work)
+        job.due_ns = job.asked_ns + delay_ms * 1_000_000
         with self._gate:
             if self._closing:
                 raise TierRefused("the storage I/O pool is closed")
@@ -188,6 +198,8 @@ class ThreadedByteWork:
             for copy in job.copies:
                 line = self._lines.setdefault(copy, deque())
                 job.behind += bool(line)
+                for earlier in line:  # priority inheritance
+                    earlier.due_ns, earlier.is_bulk = min(earlier.due_ns, job.due_ns), earlier.is_bulk and job.is_bulk
                 line.append(job)
             if job.behind:
                 return
@@ -290,9 +302,14 @@ class ThreadedByteWork:
                     lane.bell.wait()
                 if self._closing:
                     return
-                jobs = [lane.ready.popleft()]
+                first, *others = sorted(lane.ready, key=_DUE)
+                if first.is_bulk and self._lanes["", True].ready and monotonic_ns() < first.due_ns:
+                    lane.bell.wait(YIELD_S)
+                    continue
+                lane.ready.remove(first)
+                jobs = [first]
                 size = jobs[0].run_bytes
-                for job in list(lane.ready) if size else ():
+                for job in others if size else ():
                     if job.run_bytes and (size := size + job.run_bytes) <= RUN_BYTES:
                         lane.ready.remove(job)
                         jobs.append(job)

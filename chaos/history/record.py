@@ -28,6 +28,7 @@ from . import History, Op
 NAMES: Final[dict[type, str]] = {
     c.Create: "create", c.Pin: "pin", c.PinPrefix: "pin_prefix", c.Unpin: "unpin", c.Ref: "ref", c.Unref: "unref",
     c.Move: "move", c.CancelMove: "cancel_move", c.Replicate: "replicate", c.DropReplica: "drop_replica", c.Evict: "evict",
+    c.SetLimits: "set_limits",
     c.ReleaseRequest: "release_request", c.Drain: "drain", c.Purge: "purge", c.Cancel: "cancel", c.OpenSession: "open",
     c.KeepAlive: "keep_alive", c.CloseSession: "close", c.Locate: "locate", c.Await: "await", c.Describe: "describe",
     c.ListGroups: "list", c.Status: "status", c.Explain: "explain", r.Read: "read", r.Write: "write",

@@ -176,6 +176,7 @@ class SlowByteWork:
         self._after: dict[Any, int] = {}
         self._count = 0
         self.worked: Callable[[Transfer, int, int], None] | None = None
+        self.urgency: Callable[[Transfer], tuple[int, bool]] | None = None
 
     def submit(self, work: Transfer) -> None:
         self._says(self._take, work)

@@ -222,7 +222,7 @@ def told(turn: Turn, event: a.Told) -> None:
         return
     answer = event.answer
     if isinstance(answer, a.Refused) and answer.refusal.reason in DOOR:
-        wire.put_off(turn, exchange, answer.refusal.retry_after_ms)
+        wire.put_off(turn, exchange, answer.refusal)
         return
     of_session = exchange.owner == BACKGROUND or isinstance(answer, a.SessionClosed)
     if event.term < state.term or (event.revision < state.revision and not of_session):
@@ -255,7 +255,7 @@ def node_answered(turn: Turn, event: r.NodeAnswer) -> None:
     if isinstance(event, r.NodeRefused) and event.refusal.check == r.QUEUED:
         return
     if isinstance(event, r.NodeRefused) and (event.refusal.reason == "Overloaded" or _is_early(turn, exchange, event.refusal)):
-        wire.put_off(turn, exchange, event.refusal.retry_after_ms)
+        wire.put_off(turn, exchange, event.refusal)
         return
     wire.drop(turn, exchange)
     if exchange.owner != BACKGROUND:

@@ -29,6 +29,7 @@ _KINDS: Final[dict[type, tuple[type, ...]]] = {
     c.ReleaseRequest: (a.RequestReleased,),
     c.Drain: (a.DrainAccepted,),
     c.Purge: (a.PurgeAccepted,),
+    c.SetLimits: (a.LimitsSet,),
 }
 
 

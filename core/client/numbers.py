@@ -15,6 +15,7 @@ from .. import answers as a
 from .. import commands as c
 from ..errors import DOOR, Refusal
 from ..evolve import evolve
+from ..limits import THROTTLED
 from . import wire
 from .calls import CallId, Do, SendApart
 from .holds import fits, give_back, note
@@ -181,8 +182,11 @@ def take(turn: Turn, event: a.Answered) -> None:
         reason = answer.refusal.reason
         unstored = reason == "NotStored" and (number.cancelled or gives_back(number.body))  # must be heard some day
         if reason in DOOR or unstored or answer.refusal.check == "low":  # an old `low`, overtaken by a newer one
-            timer = wire.again(turn, number.timer, answer.refusal.retry_after_ms)
+            timer = wire.later(turn, number.timer, answer.refusal)
             _arm(turn, evolve(number, early=reason == "Early"), timer)
+            for behind in list(state.numbers.values()) if answer.refusal.check == THROTTLED else ():
+                if behind.give_up:  # a release that waits for a throttled command must not end the session
+                    state.numbers[behind.sequence] = evolve(behind, give_up=turn.now + turn.config.background_ms)
             return
         if reason == "SessionEnded":
             # A directory of an earlier term has been deposed: it can't know what was opened since. The number is repeated.

@@ -29,7 +29,7 @@ from .state import CallRecord
 from .steps import await_end, finish, give_up, let_go, refusal_of, sleep, stall
 from .wire import News, Turn
 
-LATER: Final = frozenset({"NoSpace", "NodeNotReady", "TooManyHolds", "TooManyRecords", "Leaving"})
+LATER: Final = frozenset({"NoSpace", "NodeNotReady", "TooManyHolds", "TooManyRecords", "Leaving", "RateLimited"})
 """The directory's refusals of a `Create` or `Pin` that time may cure; the deadline bounds it."""
 
 LOST: Final = frozenset({"Unreachable", "BreakerOpen", "StaleCopy", "Freeing", "TierFailed", "NotVerified"})

@@ -63,7 +63,8 @@ def failure(turn: Turn, op: Any, refusal: Refusal, definite: bool) -> Failed:
 
 def expire(turn: Turn, record: CallRecord) -> None:
     """The deadline. If no number is out, and no write, surely nothing has happened."""
-    if record.step == "pause" and record.put_off is not None and not will_happen(turn, record):
+    was_throttled = record.put_off is not None and record.put_off.reason == "RateLimited"
+    if (record.step == "pause" or was_throttled) and record.put_off is not None and not will_happen(turn, record):
         give_up(turn, record, record.put_off, definite=True)
         return
     detail = f"timed out in step {record.step}"

@@ -15,6 +15,7 @@ from ..effects import Reply, Send
 from ..errors import Refusal
 from ..evolve import evolve
 from ..ids import GroupId, NodeName, Peer
+from ..limits import THROTTLED
 from . import pacing
 from .calls import CallId
 from .state import BACKGROUND, CallRecord, ClientConfig, ClientState, Exchange, Timer
@@ -176,6 +177,13 @@ def again(turn: Turn, timer: Timer, after_ms: int = 0) -> Timer:
     return Timer(turn.now + max(after_ms, turn.backoff(timer.attempts)), timer.attempts)
 
 
+def later(turn: Turn, timer: Timer, refusal: Refusal) -> Timer:
+    """Send again after a temporary refusal. Being throttled is no failure, so it uses no attempt and no retry budget."""
+    if refusal.check == THROTTLED:
+        return Timer(turn.now + max(1, refusal.retry_after_ms))
+    return again(turn, timer, refusal.retry_after_ms)
+
+
 # ---- exchanges -----------------------------------------------------------------------------------------------
 
 
@@ -286,9 +294,13 @@ def drop(turn: Turn, exchange: Exchange) -> None:
         record.tokens = tuple([token for token in record.tokens if token != exchange.token])
 
 
-def put_off(turn: Turn, exchange: Exchange, after_ms: int = 0) -> None:
+def put_off(turn: Turn, exchange: Exchange, refusal: Refusal | None = None) -> None:
     """The peer said `later`: send it again after a pause."""
-    _arm(turn, exchange, again(turn, exchange.timer, after_ms))
+    _arm(turn, exchange, again(turn, exchange.timer) if refusal is None else later(turn, exchange.timer, refusal))
+    if refusal is not None and refusal.check == THROTTLED:
+        for call in (exchange.owner, *[sharer for sharer, _ in exchange.sharers]):
+            if call in turn.state.calls:
+                turn.state.calls[call].put_off = evolve(refusal, reason="RateLimited")
 
 
 def unreachable(turn: Turn, peer: Peer) -> None:

@@ -42,6 +42,7 @@ from . import (
     restoring,
     rollback,
     sessions,
+    tenants,
     texts,
     usage,
 )
@@ -122,6 +123,7 @@ class Directory:
         state.marks.update(tables.get(effects.MARKS, {}))
         state.restored.update(tables.get(effects.RESTORED, {}))
         state.purges.update(tables.get(effects.PURGES, {}))
+        state.tenants.update(tables.get(effects.TENANTS, {}))
         return state
 
     def start(self, now: int, claimed: int = 0, cluster: str = "", floor: int = 0) -> Ready:
@@ -295,6 +297,7 @@ _BODIES: Final[dict[type, Callable[[Turn, SessionId, HoldId, Any], ItemAnswer | 
     commands.ReleaseRequest: lambda turn, session, hold, body: holds.release_request(turn, session, body.request),
     commands.Drain: lambda turn, session, hold, body: membership.drain(turn, body),
     commands.Purge: lambda turn, session, hold, body: purging.purge(turn, body),
+    commands.SetLimits: lambda turn, session, hold, body: tenants.set_limits(turn, body),
     commands.Cancel: lambda turn, session, hold, body: CommandCancelled(turn.revision),
 }
 

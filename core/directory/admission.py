@@ -13,7 +13,7 @@ from typing import Final
 from ..commands import Batch, Cancel, Command, Create
 from ..evolve import evolve
 from ..ids import GroupId, NodeName, SessionId
-from . import capacity, creating, eviction, placement, quotas
+from . import capacity, creating, eviction, placement, quotas, tenants
 from .indexes import add
 from .state import Deferred
 from .turn import Turn
@@ -21,6 +21,8 @@ from .turn import Turn
 WAIT_MS: Final = 200
 """The longest deferral, below the client's retry interval. The command is then applied with the space that there is."""
 Plan = dict[GroupId | None, NodeName]
+Booked = dict[str, tuple[int, int]]
+"""The slots and records that a command adds, per tenant."""
 
 
 def admit(turn: Turn, command: Command) -> Command | None:
@@ -34,9 +36,9 @@ def admit(turn: Turn, command: Command) -> Command | None:
     _protect(turn, parents, 1)
     claims: dict[NodeName, int] = {}
     planned: Plan = {}
-    tenants: dict[str, int] = {}
+    booked: Booked = {}
     for at, item in puts.items():
-        if node := _place(turn, command.session, item, planned, tenants):
+        if node := _place(turn, command.session, item, planned, booked):
             items[at] = evolve(item, node=node)
             slots = item.spec.slots
             add(claims, node, slots)
@@ -50,7 +52,7 @@ def admit(turn: Turn, command: Command) -> Command | None:
     return None
 
 
-def _place(turn: Turn, session: SessionId, item: Create, planned: Plan, tenants: dict[str, int]) -> NodeName:
+def _place(turn: Turn, session: SessionId, item: Create, planned: Plan, booked: Booked) -> NodeName:
     """Choose a node for a new group and evict for it. "": the `Create` will not reserve space."""
     spec = item.spec
     known = turn.state.groups.get(spec.group)
@@ -58,16 +60,19 @@ def _place(turn: Turn, session: SessionId, item: Create, planned: Plan, tenants:
         return placement.NONE
     if spec.group in planned or creating.check(turn, session, item) is not None:
         return placement.NONE
+    if turn.state.tenants and tenants.pace(turn, item):
+        return placement.NONE
     slots, tenant, after = spec.slots, spec.key.tenant, spec.parent or item.beside
     home = planned.get(after) or placement.home_of(turn, after)
     avoid = (item.avoid, *item.unreachable)
     node = placement.choose(
         turn, slots, wish=item.node, home=home, host=item.host, avoid=avoid, evicting=True, planned=len(planned)
     )
-    if node and (quota := quotas.quota_of(turn.config, tenant)):
-        if slots * 1000 > quota * turn.config.high or not eviction.free_quota(turn, tenant, tenants.get(tenant, 0) + slots):
+    if node and (quota := quotas.quota_of(turn.config, tenant, turn.state.tenants)):
+        before, records = booked.get(tenant, (0, 0))
+        if slots * 1000 > quota * turn.config.high or not eviction.free_quota(turn, tenant, before + slots, records + 1):
             return placement.NONE
-        add(tenants, tenant, slots)
+        booked[tenant] = before + slots, records + 1
     if node:
         eviction.free_for(turn, node, slots)
         planned[spec.group] = node

@@ -173,15 +173,16 @@ def is_crowded(turn: Turn) -> bool:
 
 
 def over_quota(turn: Turn, spec: Spec) -> Refusal | None:
-    """Refuse a group for which its tenant has no room. The next Tick makes some, if the tenant has any to give."""
+    """Refuse a copy for which its tenant has no room. The next Tick makes some, if the tenant has any to give."""
     state, tenant = turn.state, spec.key.tenant
-    quota = quotas.quota_of(turn.config, tenant)
+    quota = quotas.quota_of(turn.config, tenant, state.tenants)
     if not quota:
         return None
-    most = f"tenant {tenant!r} has a quota of {quota * SLOT_BYTES} bytes (directory.quotas)"
+    records = quotas.records_of(state, turn.config, tenant)
+    most = f"tenant {tenant!r} has a quota of {quota * SLOT_BYTES} bytes and {records} records"
     if spec.slots * 1_000 > quota * turn.config.high:  # it would be evicted at once, for itself
         return Refusal("TooLarge", f"{most}, which this group of {spec.slots * SLOT_BYTES} would fill alone", check="quota")
-    if state.taken.get(tenant, 0) + spec.slots <= quota:
+    if not quotas.exceeds(state, turn.config, tenant, spec.slots, 1):
         return None
     state.crowding[tenant] = max(state.crowding.get(tenant, 0), spec.slots)
     turn.wake(turn.now)

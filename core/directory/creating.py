@@ -9,7 +9,7 @@ from ..commands import Create, Spec
 from ..errors import Refusal
 from ..evolve import evolve
 from ..ids import INCOMING, WRITING, CopyId, HoldId, HoldKind, NodeName, Peer, Reason, SessionId, group_id, shard_of
-from . import capacity, eviction, holds, moving, pinning, placement, purging, queries, usage
+from . import capacity, eviction, holds, moving, pinning, placement, purging, queries, tenants, usage
 from .indexes import enter_order, index, unindex
 from .ledger import copy_in, happen, read_off, why_not
 from .rows import NOWHERE, Known
@@ -127,9 +127,12 @@ def check_spec(config: DirectoryConfig, spec: Spec) -> Refusal | None:
 
 
 def _reserve(turn: Turn, session: SessionId, hold: HoldId, body: Create, group: Group, known: Known) -> ItemAnswer | Refusal:
-    """Only room can refuse any more."""
+    """Only room and tenant limits can refuse any more."""
     state, config, spec = turn.state, turn.config, body.spec
     slots = spec.slots
+    if state.tenants and (early := tenants.pace(turn, body)):
+        tenants.count_throttled(state, spec.key.tenant)
+        return capacity.too_large(turn, slots, placement.NONE) or early
     place = _choose(turn, body, slots)
     refusal = capacity.over_quota(turn, spec) if place else None
     if refusal is not None:
@@ -146,6 +149,8 @@ def _reserve(turn: Turn, session: SessionId, hold: HoldId, body: Create, group: 
         where = capacity.everywhere(turn, slots, body.node)
         return capacity.too_large(turn, slots, NodeName("")) or capacity.wanted(turn, refusal, slots, where)
     state.last_placed = place
+    if state.tickets:
+        state.tickets.pop((spec.key.tenant, spec.group), None)
     if spec.parent is not None and len(state.copies.get(spec.parent, ())) == 1 and placement.is_common_head(state, spec.parent):
         state.common_heads[spec.parent] = None
         turn.wake(turn.now)

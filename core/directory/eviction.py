@@ -15,7 +15,7 @@ from . import capacity, health, moving, policies, quotas, ranking
 from .capacity import IN_VAIN
 from .ledger import copy_in, happen, read_off
 from .ranking import EXPIRY, TAIL
-from .state import UNUSED, Copy, Group
+from .state import OWN, UNUSED, Copy, Group
 from .table import On
 from .turn import Turn
 
@@ -54,20 +54,23 @@ def _expire(turn: Turn) -> None:
         turn.count("expirations")
 
 
-def free_quota(turn: Turn, tenant: str, slots: int) -> bool:
-    """Evict a tenant's groups until `slots` more fit, and a batch toward its high watermark. False: they cannot fit."""
+def free_quota(turn: Turn, tenant: str, slots: int, records: int = 1) -> bool:
+    """Evict a tenant's copies until this much more fits, and a batch toward its high watermark. False: it cannot fit."""
     state, config = turn.state, turn.config
     scopes = [(place, tenant) for place in state.copies_at]
-    quota = quotas.quota_of(config, tenant)
+    quota = quotas.quota_of(config, tenant, state.tenants)
     fits = not slots or state.taken.get(tenant, 0) + slots - quota <= sum([ranking.evictable(turn, scope) for scope in scopes])
     slots = slots if fits else 0
+    records = records if slots else 0
     state.crowding[tenant] = count = 0
-    while quotas.excess(state, config, tenant, slots):
-        needed = state.taken[tenant] + slots > quota
+    while (needed := quotas.exceeds(state, config, tenant, slots, records)) or quotas.exceeds(
+        state, config, tenant, 0, 0, config.high
+    ):
         if count >= config.housekeeping_items and not (slots and needed):
             return fits
-        rank = min(filter(None, [ranking.lowest(turn, scope) for scope in scopes]), default=None)
-        if rank is None or (rank[0] != TAIL and not needed) or not _evict(turn, state.groups[rank[-1]]):
+        rank, place = min([(one, scope[0]) for scope in scopes if (one := ranking.lowest(turn, scope))], default=((), OWN))
+        if not rank or (rank[0] != TAIL and not needed) or not _drop(turn, state.groups[rank[-1]], place):
+            fits = fits and not (slots and needed)
             break
         count += 1
     del state.crowding[tenant]
@@ -145,7 +148,7 @@ def would_cut_its_chain(turn: Turn, spec: Spec) -> bool:
     touch, _, position, *_ = state.announced.get(spec.group, UNUSED)
     slots, tenant = spec.slots, spec.key.tenant
     length = (position + 1) * slots * 1000 if position else 0
-    if 0 < quotas.quota_of(config, tenant) * config.high < length and tenant in state.taken:
+    if 0 < quotas.quota_of(config, tenant, state.tenants) * config.high < length and tenant in state.taken:
         ranks = [ranking.lowest(turn, (place, tenant)) for place in state.copies_at]
     elif length > capacity.capacity_of(turn, state.last_placed) * config.low and not (config.spill and config.stores):
         nodes = [node for node in state.nodes.values() if capacity.usable(turn, node.name)]

@@ -54,6 +54,7 @@ def explain(turn: Turn, event: Explain, apply: Apply) -> QueryAnswer:
     if turn.tenant and event.session and speaks(turn, event.client, event.session) is None:
         return Refused(Refusal("Forbidden", "that session belongs to another client", check="own_session"), turn.revision)
     state = evolve(turn.state, pressure={}, crowding={}, sought={}, counters={})  # a refusal may leave notes in them
+    state.paced, state.tickets, state.throttled = dict(state.paced), dict(state.tickets), {}
     trial = _Trial(state, turn.config, turn.now, revision=turn.revision, tenant=turn.tenant)
     applied, _ = state.progress.get(event.session, (0, 1))
     body = evolve(event.body, chain=False) if isinstance(event.body, commands.PinPrefix) else event.body

@@ -15,6 +15,7 @@ from ..answers import HoldLine, Released, RequestReleased
 from ..errors import Refusal
 from ..evolve import evolve
 from ..ids import NO_COPY, CopyId, GroupId, HoldId, HoldKind, SessionId, shard_of_session
+from . import quotas
 from .indexes import add, drop_from, note, put_in
 from .state import DirectoryState, Hold, Owner
 from .turn import Turn
@@ -66,6 +67,8 @@ def uncount(turn: Turn, hold: Hold, places: Sequence[CopyId | GroupId]) -> None:
         state.unranked[group] = None
         if group in unsettled:
             note(turn, group)
+            if group in state.charged:
+                quotas.follow(turn, state.groups[group])
     if len(counts) < before:
         state.in_vain.clear()
         if state.short_of_room:

@@ -20,9 +20,11 @@ from . import (
     prefetch,
     purging,
     queries,
+    quotas,
     ranking,
     reconcile,
     sessions,
+    tenants,
     usage,
 )
 from .indexes import stays
@@ -57,6 +59,8 @@ def tick(turn: Turn) -> None:
     _timed_copies(turn)
     purging.go_on(turn, repairs)
     _ending(turn)
+    if state.recounting is not None:
+        quotas.recount(turn, state.recounting)
     eviction.make_room(turn)
     for node in [node for node in state.nodes.values() if node.draining]:
         draining.drain(turn, node)
@@ -67,6 +71,7 @@ def tick(turn: Turn) -> None:
         _stores(turn)
         _cut_off(turn)
         _idle_nodes(turn)
+        tenants.expire(turn)
     queries.expire(turn)
 
 
@@ -180,6 +185,8 @@ def next_due(turn: Turn) -> int:
     if state.passes:
         due.append(now if any(after for after, _ in state.passes.values()) else state.repair_at)
     if state.ending or state.crowding or any(state.easing.values()) or state.released or state.lapsing or state.comparing:
+        due.append(now)
+    if state.recounting is not None:
         due.append(now)
     if state.short_of_room:
         due.append(now + turn.config.repair_ms)  # as a rule an event wakes us before: a hold that ends, a copy that has gone

@@ -18,7 +18,7 @@ from ..ids import FREEING, NO_COPY, CopyId, GroupId, Reason, Role, State
 from .holds import parts_of
 from .indexes import is_offloaded, left_to_do, route
 from .ledger import NO_COPIES, authority_of, copy_in
-from .quotas import counts, quota_of
+from .quotas import copies_counted, counts, quota_of
 from .ranking import ranks_of
 from .rows import Known, can_be_heir, is_readable
 from .state import OWN, Copy, DirectoryConfig, DirectoryState, Group, Lease
@@ -218,8 +218,10 @@ def indexes_agree(state: DirectoryState, config: DirectoryConfig) -> None:
     freeing = [(c.node, c.slots) for copies in state.copies.values() for c in copies if c.role is FREEING]
     requests = {(g.spec.request, g.id) for g in state.groups.values() if g.spec.request}
     blocks = {(block, g.id) for g in state.groups.values() for block in g.spec.block_ids}
-    has_quotas = config.quotas and state.last_now is not None
-    limited = [g for g in state.groups.values() if counts(g) and quota_of(config, g.spec.key.tenant)] if has_quotas else []
+    charged = state.charged
+    if state.last_now is not None and state.recounting is None:
+        limited = [g for g in state.groups.values() if quota_of(config, g.spec.key.tenant, state.tenants)]
+        charged = {g.id: (count * g.spec.slots, count) for g in limited if (count := copies_counted(state, g))}
     pairs = {
         "group_of": (group_of, state.group_of),
         "copies_at": (at, state.copies_at),
@@ -241,7 +243,8 @@ def indexes_agree(state: DirectoryState, config: DirectoryConfig) -> None:
         "ending": ({g for g, left in unsettled.items() if left.ends}, set(state.ending)),
         "coming": (Counter([place for left in unsettled.values() for place in left.coming]), state.coming),
         "leaving": (_sums([one for left in unsettled.values() for one in left.leaving]), state.leaving),
-        "taken": (_sums([(g.spec.key.tenant, g.spec.slots) for g in limited]), state.taken),
+        "taken": (_sums([(state.groups[g].spec.key.tenant, slots) for g, (slots, _) in charged.items()]), state.taken),
+        "records": (_sums([(state.groups[g].spec.key.tenant, count) for g, (_, count) in charged.items()]), state.records),
         "by_request": (requests, _pairs(state.by_request)),
         "by_block": (blocks, _pairs(state.by_block)),
     }
@@ -270,7 +273,7 @@ def _order_agrees(state: DirectoryState, config: DirectoryConfig) -> None:
         _fail("DUR-1", "index order differs from the ranks", state)
     for g in [g for g in state.groups.values() if g.id not in state.unranked]:
         for scope, _ in set(ranks_of(state, config, g)).symmetric_difference(state.ranks.get(g.id, ())):
-            if isinstance(scope, str) or not scope or quota_of(config, scope[1]):
+            if isinstance(scope, str) or not scope or (state.recounting is None and quota_of(config, scope[1], state.tenants)):
                 _fail("DUR-1", "index ranks differs from the records", state, g.id)
 
 

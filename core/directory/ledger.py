@@ -197,8 +197,8 @@ def _swap(turn: Turn, before: tuple[Copy, ...], after: Group, listed: tuple[Copy
     turn.touched[group] = None
     if listed is not before:
         _follow(turn, after, before, listed)
-    if turn.config.quotas:
-        quotas.follow(turn, was, after)
+    if turn.config.quotas or state.tenants or state.charged:
+        quotas.follow(turn, after)
     if after.state is EVICTING or after.state is EVICTED:
         for hold in turn.holds_on(group):
             lose(turn, hold)

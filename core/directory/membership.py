@@ -12,7 +12,7 @@ from ..errors import Refusal
 from ..evolve import evolve
 from ..ids import CopyId, GroupId, NodeName, Peer, Reason, Role, Tier
 from ..reports import Heartbeat, Register
-from . import capacity, leases, moving, pinning, purging
+from . import capacity, leases, moving, pinning, purging, tenants
 from .ledger import copy_in, happen, read_off
 from .state import DirectoryState, Group, Link, Mark, Node
 from .table import On
@@ -163,7 +163,7 @@ def heartbeat(turn: Turn, event: Heartbeat) -> None:
     seen_at = link.seen_at if link.seen == seen and not behind else turn.now
     withheld = capacity.withheld(state, node.name)
     state.links[node.name] = evolve(
-        link, seen=seen, seen_at=seen_at, tiers=event.tiers, stuck=event.stuck, symptoms=event.symptoms
+        link, seen=seen, seen_at=seen_at, tiers=event.tiers, stuck=event.stuck, symptoms=event.symptoms, demands=event.demands
     )
     for store in event.listing:  # a new scan would make the result of the running one stale
         note = state.scans.get(store)
@@ -181,7 +181,12 @@ def heartbeat(turn: Turn, event: Heartbeat) -> None:
         if group is not None:
             pinning.touch(turn, group, times=times)
     wanted = (not link.ready and node.name not in state.comparing) or not same_term or behind
-    turn.send.append(Send(node.address, orders.HeartbeatSeen(meta.shard, meta.term, node.incarnation, wanted, event.facts)))
+    renewed = orders.HeartbeatSeen(meta.shard, meta.term, node.incarnation, wanted, event.facts)
+    if state.tenants:
+        renewed = evolve(renewed, limits=tuple(state.tenants.values()), shares=tenants.shares_of(state, node.name))
+        for tenant, _, throttled in event.demands:
+            tenants.count_throttled(state, tenant, throttled)
+    turn.send.append(Send(node.address, renewed))
 
 
 def refuse_incarnation(turn: Turn, name: NodeName, incarnation: int, address: Peer = ON_RECORD) -> None:

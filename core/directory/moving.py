@@ -21,6 +21,10 @@ def move(turn: Turn, body: Move) -> ItemAnswer | Refusal:
     group = turn.group(body.group)
     if group is None:
         return Refusal("UnknownGroup", check="known")
+    pinned = [copy.role for copy in turn.state.copies[group.id] if copy.id in turn.state.pinned]
+    leaves_a_copy = Role.RETIRING in pinned or (body.allow_pinned and Role.AUTHORITATIVE in pinned)
+    if leaves_a_copy and (full := capacity.over_quota(turn, group.spec)):
+        return full
     refusal = begin(
         turn, group, body.target, cause=body.cause, allow_pinned=body.allow_pinned, wanted_epoch=body.expected_epoch,
         deadline_ms=body.deadline_ms,
@@ -138,6 +142,8 @@ def replicate(turn: Turn, body: Replicate) -> ItemAnswer | Refusal:
     if refusal is not None:
         return refusal
     there = bool(already_there(turn, group, target))
+    if not there and (full := capacity.over_quota(turn, group.spec)):
+        return full
     copy = _incoming(turn, group, target, place, body.deadline_ms)
     room = capacity.has_room(turn, target, copy.slots)
     refusal = happen(turn, group, On.REPLICATE, copy, read_off(turn, group, copy, room=room, at_target=there))

@@ -146,6 +146,7 @@ def status(turn: Turn, event: Status) -> QueryAnswer:
     return StatusReport(
         tuple(lines), len(state.sessions), len(state.groups), sum(state.holding.values()) - sum(map(len, state.lost.values())),
         turn.now, state.meta.store_id, counters,
+        limits=tuple([state.tenants[name] for name in sorted(state.tenants) if turn.tenant in ("", name) or name == "*"]),
     )  # fmt: skip
 
 

@@ -61,10 +61,14 @@ def ranks_of(state: DirectoryState, config: DirectoryConfig, group: Group) -> tu
     group_id, spec = group.id, group.spec
     copies = state.copies[group_id]
     found: tuple[tuple[Scope, Rank], ...] = ()
+    tenant, priority = spec.key.tenant, spec.priority if config.eviction == ADAPTIVE else 0
+    has_quota = (config.quotas or state.tenants) and quotas.quota_of(config, tenant, state.tenants)
     for copy in copies:
         if copy.role is REPLICA and not copy.absent and copy.id not in state.pinned:
             if any(is_readable(other) for other in copies if other is not copy):
                 found += ((copy.node, _as_tail(state, config, group, copy.slots)),)
+                if has_quota:
+                    found += (((copy.node, tenant), (TAIL, priority, *found[-1][1][1:])),)
         if copy.role is not AUTHORITATIVE or not is_evictable(state, group, copies):
             continue
         extended = state.children.get(group_id, 0) > (0 if copy.store or copy.absent else state.offloaded.get(group_id, 0))
@@ -72,9 +76,7 @@ def ranks_of(state: DirectoryState, config: DirectoryConfig, group: Group) -> tu
         rank = (EXTENDED, -group.created, copy.slots, group_id) if extended else _as_tail(state, config, group, copy.slots)
         if not copy.absent:
             found += ((copy.node, rank),)
-        tenant = spec.key.tenant
-        if tenant in state.prioritized or (config.quotas and quotas.quota_of(config, tenant)):
-            priority = spec.priority if config.eviction == ADAPTIVE else 0
+        if has_quota or tenant in state.prioritized:
             found += (((copy.node, tenant), (rank[0], priority, *rank[1:])),)
         if spec.ttl_ms > 0 and config.eviction in (ADAPTIVE, "ttl"):
             found += ((EXPIRY, (state.access.get(group_id, UNUSED)[1] + spec.ttl_ms, copy.slots, group_id)),)

@@ -18,6 +18,7 @@ from .. import effects
 from ..answers import Answered, Route
 from ..commands import Command, Spec
 from ..ids import NO_COPY, Cause, CopyId, GroupId, HoldId, HoldKind, NodeName, Peer, Reason, Role, SessionId, State, Tier
+from ..limits import TenantLimits
 from ..plain import added
 from ..reports import InventoryEntry, StoreScanned, Symptom, TierFill
 from .policies import ADAPTIVE, AFFINITY, PLACEMENTS, POLICIES, Watermarks, Weights
@@ -213,9 +214,11 @@ RECORD_TYPES: Final[dict[str, type]] = {
     effects.MARKS: Mark,
     effects.RESTORED: Restored,
     effects.PURGES: Purged,
+    effects.TENANTS: TenantLimits,
 }
 """What each table holds. Keys: META "meta"; GROUPS group id; HOLDS hold id; SESSIONS session id; ANSWERS (session, sequence);
-NODES name; SESSION_LEASES session id; NODE_LEASES name; MARKS and RESTORED name, or OWN; PURGES `purging.name_of`."""
+NODES name; SESSION_LEASES session id; NODE_LEASES name; MARKS and RESTORED name, or OWN; PURGES `purging.name_of`;
+TENANTS name."""
 
 
 # ---- soft state ----------------------------------------------------------------------------------------------
@@ -288,6 +291,7 @@ class Link:
     symptoms: tuple[Symptom, ...] = ()
     pages: tuple[tuple[CopyId, ...], ...] = ()
     """Unknown copies that the node has yet to be asked about."""
+    demands: tuple[tuple[str, int, int], ...] = ()
 
 
 @define
@@ -331,7 +335,7 @@ class ScanNote:
 
 
 LEASES: Final = ("session_leases", "node_leases")
-DURABLE: Final = ("groups", "copies", "holds", "sessions", "answers", "nodes", *LEASES, "marks", "restored", "purges")
+DURABLE: Final = ("groups", "copies", "holds", "sessions", "answers", "nodes", *LEASES, "marks", "restored", "purges", "tenants")
 """The fields of a `DirectoryState` that are in the store, beside `meta`: what a restart must find."""
 
 
@@ -357,6 +361,7 @@ class DirectoryState:
     marks: dict[NodeName, Mark] = _dict()
     restored: dict[NodeName, Restored] = _dict()
     purges: dict[str, Purged] = _dict()
+    tenants: dict[str, TenantLimits] = _dict()
 
     # indexes
     group_of: dict[CopyId, GroupId] = _dict()
@@ -366,7 +371,9 @@ class DirectoryState:
     it. Made when a record comes to rest; or else, as after a start, when somebody asks for it."""
     used: dict[NodeName, int] = _dict()
     taken: dict[str, int] = _dict()
-    """Slots of each tenant that has a quota (`quotas.py`)."""
+    """Slots of each tenant that has a quota (`quotas.py`). `records`: its copies. `charged`: each group's part of both."""
+    records: dict[str, int] = _dict()
+    charged: dict[GroupId, tuple[int, int]] = _dict()
     children: dict[GroupId, int] = _dict()
     """Groups that extend this one and are not evicted. `offloaded`: those of them in a store or on an unreachable node."""
     offloaded: dict[GroupId, int] = _dict()
@@ -472,6 +479,12 @@ class DirectoryState:
     `()`: there are nearly as many groups as there may be."""
     crowding: dict[str, int] = _dict()
     """Tenants that are near their quota, and the slots that a `Create` asked for in vain; eviction on the next Tick."""
+    recounting: GroupId | None = None
+    """How far the count has come after a change of quotas."""
+    paced: dict[str, int] = _dict()
+    """Until when (ns) each tenant's write bandwidth is booked. `tickets`: when (ms) each booked put may start (`tenants.py`)."""
+    tickets: dict[tuple[str, GroupId], int] = _dict()
+    throttled: dict[str, int] = _dict()
     easing: dict[NodeName, bool] = _dict()
     """Places on their way to the low mark, a bite at each Tick: may the next one go now, or do moves have to end first?"""
     shrunk: dict[NodeName, None] = _dict()

@@ -23,6 +23,7 @@ from ..processes.serving import OPEN, ProcessHost, clock_ms
 from ..settings.units import about_size, about_time
 from .calls import Caller, ready, refused
 from .data import group_line, pages
+from .limits import by_cell, limits_line
 from .shared import COPY, DURATION, GROUP, HOLD, Given, pass_given, plain, shared
 
 NODE_MS = 2_000
@@ -130,6 +131,7 @@ def _status_lines(report: answers.StatusReport, speed: list[str]) -> list[str]:
     for tenant in [name.removeprefix(f"{TENANT}used.") for name in counters if name.startswith(f"{TENANT}used.")]:
         used, quota = (about_size(counters[f"{TENANT}{what}.{tenant}"]) for what in ("used", "room"))
         lines.append(f"{tenant:12} tenant    {used}/{quota}")
+    lines += [limits_line(*each) for each in by_cell(report)]
     return lines + speed + [f"{name} {value}" for name, value in report.counters if "/" not in name]
 
 

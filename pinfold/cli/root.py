@@ -26,6 +26,7 @@ MODULES: Final = {
     "backups": ("backup", "restore", "move-metadata"),
     "migrate": ("migrate",),
     "keys": ("keys",),
+    "limits": ("limits",),
     "job": ("demo", "replay", "soak"),
     "plan": ("plan",),
     "checks": ("check", "simulate", "history"),
@@ -36,7 +37,7 @@ MODULES: Final = {
 HEADINGS: Final = {
     "serve": "Server", "data": "Data", "holds": "Pinning", "moves": "Placement", "look": "Monitoring",
     "doctor": "Administration", "backups": "Administration", "keys": "Administration", "job": "Workload",
-    "plan": "Workload", "migrate": "Administration",
+    "plan": "Workload", "migrate": "Administration", "limits": "Administration",
     "checks": "Verification", "learn": "Verification",
 }  # fmt: skip
 """The section of `pinfold --help` that lists each module's commands."""

@@ -262,6 +262,7 @@ def size(text: str) -> int:
 
 DURATION = _Parsed("duration", duration, "200ms, 1s or 5m")
 SIZE = _Parsed("size", size, "4KiB or 64MiB")
+RATE = _Parsed("rate", lambda text: size(text.strip().removesuffix("/s")), "200MiB/s")
 
 
 def _names(_context: click.Context, parameter: click.Parameter, text: str) -> tuple[str, ...]:

@@ -109,9 +109,12 @@ SUBJECTS: Final[dict[str, tuple[Metric, ...]]] = {
         _gauge("store_size_bytes", _D, "process.store_room.", "Capacity of a shared store.", "store"),
         _gauge("tenant_used_bytes", _D, "process.tenant_used.", "Space used by a tenant that has a quota.", "tenant"),
         _gauge("tenant_size_bytes", _D, "process.tenant_room.", "Quota of a tenant.", "tenant"),
+        _gauge("tenant_records", _D, "process.tenant_records.", "Groups and replicas of a tenant that has a quota.", "tenant"),
+        _gauge("tenant_records_limit", _D, "process.tenant_records_max.", "Record limit of a tenant.", "tenant"),
         _gauge("waiting_messages", BOTH, "process.waiting", "Received messages waiting to be processed."),
     ),
     "Refusals and errors": (
+        _counter("tenant_throttled", _D, "process.tenant_throttled.", "Requests delayed by a tenant's rate limits.", "tenant"),
         _counter("refusals", _D, "refused_", "Commands refused by the directory. Clients retry some of them.", "reason"),
         _counter("room_in_vain", _D, "room_in_vain", "Eviction attempts that could not free the requested space."),
         _counter("read_refusals", _N, "process.refused.", "Reads and writes refused by a node.", "reason"),

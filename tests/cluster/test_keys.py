@@ -267,3 +267,23 @@ def test_status_says_that_there_are_no_keys_where_others_reach_the_directory() -
     report = StatusReport((), 0, 0, 0, 0, "s", (("process.without_keys", 1),))
     assert OPEN in _status_lines(report, [])
     assert OPEN not in _status_lines(evolve(report, counters=()), [])
+
+
+def test_only_an_admin_sets_limits_and_the_servers_enforce_them(locked: Locked, capfd: pytest.CaptureFixture[str]) -> None:
+    cli = in_process(capfd, ("--config", str(locked.cluster.config_file), "limits"))
+    make_key(locked.folder, "client:slow")
+    cli("other", "--priority", "High")
+    assert "read 100B/s, write 10B/s" in cli("slow", "--read", "100B/s", "--write", "10B", "--priority", "low").out
+    assert "no tenant given" in cli("--requests", "1", code=2).err
+    with locked.connect("client:slow") as cache:
+        refused(lambda: cache.set_limits("slow", write_bytes_per_s=0), "Forbidden")
+        assert cache.status().limits == (pinfold.TenantLimits("slow", 100, 10, priority="low"),)
+        cache.put_cache(key("slow"), [BLOCK])
+        until(lambda: reason_of(lambda: cache.put_cache(key("slow", "q"), [BLOCK], timeout_ms=300)) == "RateLimited", "puts wait")
+        until(lambda: reason_of(lambda: cache.get_cache(key("slow"), timeout_ms=700)) == "RateLimited", "reads wait")
+        assert locked.readable()
+        cli("slow", "--clear", "--requests", "2")
+        until(lambda: reason_of(lambda: cache.locate([key("slow", "miss")], timeout_ms=200)) == "RateLimited", "misses wait")
+        cli("slow", "--clear")
+        assert bytes(cache.get_cache(key("slow")).data[0]) == BLOCK
+    assert cli("other", "--clear", "--json").data == {"limits": []}

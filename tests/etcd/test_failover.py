@@ -66,10 +66,12 @@ def test_service_and_state_survive_each_kind_of_failure():
     options = ClusterOptions(("n1", "n2"), values=VALUES, keys=True, directories=2, etcd_members=1, start_ms=90_000)
     with ChaosCluster(options) as cluster:
         cluster.connect().drain("n2")
+        cli(cluster, "limits", "batch", "--write", "1MiB/s")
         early = make_key(cluster.keys_folder, "admin", "early")
         with Load(cluster) as workload:
             cluster.wait_until(lambda: admits(cluster, early))
             fail_over(cluster, workload, "pause")
+            assert "write 1.0MiB/s" in cli(cluster, "limits")
             # Revoked from another host: the directories' own file still lists the key.
             cli(cluster, "keys", "remove", "--list", cluster.data / "elsewhere", "--", read_key(early).pair.public)
             cluster.wait_until(lambda: not admits(cluster, early))

@@ -77,7 +77,10 @@ pinfold_standby_lag_seconds directory
 pinfold_storage_seconds work tier
 pinfold_store_size_bytes store
 pinfold_store_used_bytes store
+pinfold_tenant_records tenant
+pinfold_tenant_records_limit tenant
 pinfold_tenant_size_bytes tenant
+pinfold_tenant_throttled_total tenant
 pinfold_tenant_used_bytes tenant
 pinfold_tier_quarantined_bytes tier
 pinfold_tier_short_bytes tier
@@ -153,10 +156,14 @@ def refused(call: Callable[[], object]) -> None:
 def test_reads_move_their_numbers(cluster: LocalCluster, cache: Connection) -> None:
     moves(cluster, lambda: refused(lambda: cache.get_cache(key("nowhere"))), "misses_total", "answer_seconds")
     written = ["commit_seconds", "groups", "tier_used_bytes", "storage_seconds", "sent_bytes_total", "received_bytes_total"]
-    written += ["tenant_used_bytes", "tenant_size_bytes"]
+    written += ["tenant_used_bytes", "tenant_size_bytes", "tenant_records", "tenant_records_limit"]
     moves(cluster, lambda: put(cache, "disk", node="n1", tier=Tier.SSD), *written, "queue_seconds")
     moves(cluster, lambda: cache.get_cache(key("disk")), "hits_total", "read_seconds", "storage_seconds")
     moves(cluster, lambda: None, "renewal_seconds", "heartbeat_seconds")
+    cache.set_limits("slow", write_bytes_per_s=1)
+    first, second = [Key("slow", "model", "1", Layout(), name, 1) for name in "ab"]
+    cache.put_cache(first, [bytes(4_096)])
+    moves(cluster, lambda: refused(lambda: cache.put_cache(second, [b"x"], timeout_ms=500)), "tenant_throttled_total")
 
 
 @pytest.mark.processes

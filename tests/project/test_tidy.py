@@ -84,6 +84,7 @@ FUNCTION_LINES_MAX = 70
 LARGE: dict[str, str] = {
     "transport/sockets.py": "all that is ZeroMQ's: no other module may import it",
     "core/answers.py": "every answer of the directory, in one vocabulary",
+    "pinfold/client/aio.py": "the asyncio twin of every method of a connection",
     "core/directory/rows.py": "what each row of the one table asks and does",
     "core/node/state.py": "all that a node remembers, and its limits",
     "core/client/state.py": "all that a client remembers, and its limits",

@@ -71,7 +71,7 @@ def _in_one_cell(router: Router, op: Any, items: Sequence[Any], named: set[str])
         return failure("BadRequest", f"{min(unknown) or 'an ID without a cell'} is not in the cell list ({', '.join(cells)})")
     chosen: set[Cell | None] = {cells[name] for name in named}
     for item in items:
-        if isinstance(item, c.Evict | c.Purge | c.ReleaseRequest):
+        if isinstance(item, c.Evict | c.Purge | c.ReleaseRequest | c.SetLimits):
             chosen.update(cells.values())
         elif named and (len(items) == 1 or labels.strip(item)[1]):
             continue

@@ -100,14 +100,14 @@ def test_a_group_that_is_taken_does_not_have_to_go_for_itself() -> None:
     assert world.is_in("B", State.LOCAL, blocks=9)
 
 
-def test_copies_count_once_and_what_goes_counts_no_more() -> None:
+def test_replicas_count_and_what_goes_counts_no_more() -> None:
     world = World(N1, N2, quotas=(("t", 3),), high=1000)
     copy = world.put("A")
     world.put("B")
     world.replica("A")
-    assert world.state.taken == {"t": 2}
+    assert world.state.taken == {"t": 3}
     world.do(c.Evict(id_of("B")))
-    assert world.state.taken == {"t": 1}, "before its bytes are gone: they have room of their own"
+    assert world.state.taken == {"t": 2}, "before its bytes are gone: they have room of their own"
     world.lost(copy, Reason.LOST)
     assert world.state.taken == {"t": 1}
     world.restart()
@@ -151,6 +151,68 @@ def test_a_newer_content_that_a_restore_finds_counts_with_its_own_size() -> None
     assert world.state.taken == {"t": 3}
     world.do(c.Evict(id_of("A")))
     assert world.state.taken == {}
+
+
+def test_pinned_replicas_cannot_exceed_the_quota_and_unpinned_ones_make_room() -> None:
+    world = World(N1, N2, quotas=(("t", 3),), high=1000)
+    for name in "AB":
+        world.put(name)
+        world.ref(name)
+    hold = world.pin("A", copy=world.replica("A"))
+    assert world.refused(c.Replicate(id_of("B"), N2), "NoSpace").check == "quota"
+    world.do(c.Unpin(hold))
+    world.tick()
+    world.replica("B")
+    assert (there(world, "AB"), world.state.taken) == ("AB", {"t": 3})
+
+
+def test_a_pinned_migration_source_counts_until_it_is_released() -> None:
+    world = World(N1, N2, quotas=(("t", 3),), high=1000)
+    world.put("A")
+    world.put("B")
+    holds = [world.pin(name) for name in "AB"]
+    world.moved("A", allow_pinned=True)
+    assert world.refused(c.Move(id_of("B"), N2, allow_pinned=True), "NoSpace").check == "quota"
+    world.do(c.Unpin(holds[0]))
+    assert world.state.taken == {"t": 2}
+
+
+@pytest.mark.parametrize("limit", ["groups_max", "copies_max"])
+def test_small_groups_within_the_quota_do_not_take_the_records_of_others(limit: str) -> None:
+    world = World(N1, quotas=(("t", 50),), high=1000, groups_max=10 if limit == "groups_max" else 1_000)
+    world.lapse(N1)
+    world.register(N1, capacity=100, copies_max=10 if limit == "copies_max" else 0)
+    for spec in [of("x", "old"), *[of("t", str(number)) for number in range(20)]]:
+        world.sealed(world.do(c.Create(spec, pin=False, wait=True)).copy)
+        for copy, group in list(world.state.group_of.items()):
+            if world.state.groups[group].state is State.EVICTING:
+                world.freed(copy)
+        world.tick()
+    assert world.state.records == {"t": 5}
+    assert world.state.groups[of("x", "old").group].state is State.LOCAL
+
+
+def test_a_quota_set_at_run_time_covers_existing_groups_and_overrides_the_setting() -> None:
+    world = World(N1, quotas=(("u", 7),), high=1000, housekeeping_items=1)
+    for number in range(20):
+        world.put(str(number))
+    for change, taken in (({"quota_bytes": 18 * BLOCK}, 18), ({"records": 16}, 16), ({"quota_bytes": 0, "records": 0}, None)):
+        world.do(c.SetLimits("t", **change))
+        while world.ready.alarm == world.now:
+            world.tick()
+        assert world.state.taken.get("t") == taken
+    assert (there(world, "0345"), world.state.tenants) == ("45", {})
+    world.do(c.SetLimits("u", quota_bytes=BLOCK))
+    world.restart()
+    assert quota_of(world.config, "u", world.state.tenants) == 1
+
+
+@pytest.mark.parametrize(
+    "bad",
+    [{"tenant": ""}, {"tenant": "é" * 200}, {"priority": "top"}, {"requests_per_s": -1}, {"quota_bytes": 9}, {"records": 1}]
+)
+def test_invalid_limits_change_nothing(bad: dict) -> None:
+    assert World(N1).refused(c.SetLimits(**{"tenant": "t"} | bad), "BadRequest").check == "limits"
 
 
 def test_no_tenant_hears_how_much_another_has() -> None:

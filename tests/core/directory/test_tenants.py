@@ -128,3 +128,13 @@ def test_a_status_names_nobody_else_s_guards(world: TwoTenants) -> None:
     ask = c.Status(STRANGER, "q")
     assert [line.stuck for line in world.said(MINE, ask).nodes] == [(), ()]
     assert [line.stuck for line in world.ask(ask).nodes] == [("guard 1 of client/a",), ()]
+
+
+def test_a_dry_run_uses_no_write_bandwidth_and_an_older_client_gets_a_reason_that_it_retries() -> None:
+    world = World(N1)
+    world.do(c.SetLimits("t", write_bytes_per_s=4_096))
+    world.tick(100)  # the burst
+    assert world.query(c.Explain(CLIENT, "x", world.session, c.Create(spec_of("X")))).refusal is None
+    world.put("A")
+    assert world.refused(c.Create(spec_of("B")), "NoSpace").retry_after_ms == 900
+    assert world.refused(c.Create(spec_of("C"), wait=True), "RateLimited").retry_after_ms == 1_900

@@ -1,0 +1,73 @@
+"""Tenant isolation on real processes: one tenant's read latency while another writes as fast as it may."""
+
+from __future__ import annotations
+
+import multiprocessing
+import os
+from itertools import count
+from time import perf_counter, sleep
+from typing import Any
+
+import pinfold
+from benchmarks.measure import Found, Size, Table
+from pinfold.processes.cluster import ClusterOptions, LocalCluster
+
+MIB = 2**20
+BLOCKS, LIMIT_MIB, WRITERS = 8, 100, 2
+VALUES = {"node.dram": "256MiB", "node.ssd": "0", "node.share": "false"}
+CASES: dict[str, dict[str, Any]] = {
+    "None": {},
+    "Unlimited": {"write_bytes_per_s": 0, "priority": ""},
+    f"{LIMIT_MIB} MiB/s, low priority": {"write_bytes_per_s": LIMIT_MIB * MIB, "priority": "low"},
+}
+
+
+def key(tenant: str, name: str) -> pinfold.Key:
+    return pinfold.Key(tenant, "m", "r", pinfold.Layout(), name, BLOCKS)
+
+
+def write(endpoint: str, running: Any, written: Any) -> None:
+    os.nice(19)  # stands for another host: only its load on the servers should count
+    blocks = [os.urandom(MIB)] * BLOCKS
+    with pinfold.connect(endpoint, timeout_ms=60_000) as cache:
+        for number in count():
+            running.wait()
+            cache.put_cache(key("train", f"{os.getpid()}/{number}"), blocks)
+            with written.get_lock():
+                written.value += BLOCKS
+
+
+def run(size: Size) -> Found:
+    context = multiprocessing.get_context("spawn")
+    running, written = context.Event(), context.Value("q", 0)
+    took: dict[str, list[float]] = {name: [] for name in CASES}
+    rates = dict.fromkeys(CASES, 0.0)
+    nodes, rounds = ("n1", "n2"), size.rounds // 2
+    with LocalCluster(ClusterOptions(nodes, stores=(), values=VALUES)) as cluster, pinfold.connect(cluster.endpoint) as cache:
+        for node in nodes:
+            cache.put_cache(key("chat", node), [os.urandom(MIB)] * BLOCKS, node=node, keep_pin=True)
+        writers = [context.Process(target=write, args=(cluster.endpoint, running, written), daemon=True) for _ in range(WRITERS)]
+        for writer in writers:
+            writer.start()
+        running.set()
+        while written.value < 512 and all(writer.is_alive() for writer in writers):
+            sleep(0.1)
+        for name, limits in list(CASES.items()) * rounds:
+            cache.set_limits("train", **limits)
+            (running.set if limits else running.clear)()
+            sleep(1.2)  # one heartbeat
+            begun, before = perf_counter(), written.value
+            while (start := perf_counter()) - begun < 10 * size.slice_s:
+                cache.get_cache(key("chat", nodes[len(took[name]) % 2]))
+                took[name].append(1_000 * (perf_counter() - start))
+                sleep(0.005)
+            rates[name] += (written.value - before) / (start - begun) / rounds
+        assert all(writer.is_alive() for writer in writers), "a writer has failed"
+        for writer in writers:
+            writer.terminate()
+            writer.join()
+    p50, p99 = ({name: sorted(each)[len(each) * at // 100] for name, each in took.items()} for at in (50, 99))
+    rows = [(name, round(rates[name]), f"{p50[name]:.1f} / {p99[name]:.1f}", f"{p99[name] / p99['None']:.2f}") for name in CASES]
+    head = ("Bulk writer", "Written, MiB/s", "Read p50 / p99, ms", "p99 / p99 alone")
+    about = f"Two full DRAM nodes, groups of {BLOCKS} MiB over sockets, {WRITERS} writer processes at nice 19, cases interleaved."
+    return Found(about, tables=[Table("One tenant reads while another writes", head, rows)])

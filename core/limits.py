@@ -1,0 +1,44 @@
+"""Tenant limits, as the directory stores them and sends them to nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from attrs import define
+
+OTHERS: Final = "*"
+"""In place of a tenant: the default for each tenant."""
+PRIORITIES: Final = ("high", "normal", "low")
+WHOLE: Final = 1_000_000
+"""A tenant's whole read limit. Nodes' demands and shares are parts of it."""
+THROTTLED: Final = "tenant_limit"
+"""The `check` of a refusal by a tenant's rate limit. The server is healthy, and keeps the request's place in the queue."""
+
+
+@define
+class TenantLimits:
+    """The limits of one tenant across a cluster. A limit of 0 or "" is not set: that of the tenant `*` applies, if any."""
+
+    tenant: str
+    read_bytes_per_s: int = 0
+    write_bytes_per_s: int = 0
+    requests_per_s: int = 0
+    priority: str = ""
+    quota_bytes: int = 0
+    records: int = 0
+
+
+UNLIMITED: Final = TenantLimits("")
+
+
+def limits_of(table: Mapping[str, TenantLimits], tenant: str) -> TenantLimits:
+    """A tenant's own limits, completed by the defaults."""
+    own, default = table.get(tenant), table.get(OTHERS)
+    if own is None or default is None:
+        return own or default or UNLIMITED
+    return TenantLimits(
+        tenant, own.read_bytes_per_s or default.read_bytes_per_s, own.write_bytes_per_s or default.write_bytes_per_s,
+        own.requests_per_s or default.requests_per_s, own.priority or default.priority,
+        own.quota_bytes or default.quota_bytes, own.records or default.records,
+    )  # fmt: skip
