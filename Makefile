@@ -9,6 +9,9 @@ BIN    := $(VENV)/bin
 STAMP  := $(VENV)/.installed
 PIP    := $(BIN)/python -m pip install --quiet --disable-pip-version-check $(CONSTRAINTS:%=--constraint %)
 
+# Tests start hundreds of processes. Without cached bytecode, each would compile pinfold again.
+unexport PYTHONDONTWRITEBYTECODE
+
 # Extra arguments, as in `make test PYTEST_FLAGS="-x -k lease"`.
 PYTEST_FLAGS ?=
 DEMO_FLAGS   ?=
@@ -54,8 +57,9 @@ demo: $(STAMP)
 soak: $(STAMP)
 	$(BIN)/pinfold soak $(SOAK_FLAGS)
 
+# One worker runs a whole file, so that its fixtures are built once.
 test: $(STAMP)
-	$(BIN)/python -m pytest --numprocesses auto $(PYTEST_FLAGS)
+	$(BIN)/python -m pytest --numprocesses auto --dist loadfile --no-loadscope-reorder $(PYTEST_FLAGS)
 
 # CPU-only torch, for the tensor and HBM tier tests. If pip finds only the multi-gigabyte CUDA build, they are skipped.
 torch: $(STAMP)

@@ -1,7 +1,7 @@
 """What tests share: where the public traces are, how far Hypothesis goes, how transcripts are recorded."""
 
 import os
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from contextlib import nullcontext
 from pathlib import Path
 
@@ -41,6 +41,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     group.addoption("--record", action="store_true", help="write the transcripts in tests/scenarios anew")
     group.addoption("--mutant", default="", metavar="NAME", help="plant a fault of pinfold.chaos.faults under the transcripts")
     group.addoption("--require-traces", action="store_true", help="fail, instead of skip, where the public traces are absent")
+
+
+@pytest.hookimpl(wrapper=True, optionalhook=True)
+def pytest_xdist_auto_num_workers() -> Generator[None, int, int]:
+    """One worker more than cores, because many tests wait for leases and timeouts."""
+    return (yield) + ("PYTEST_XDIST_AUTO_NUM_WORKERS" not in os.environ)
 
 
 @pytest.fixture

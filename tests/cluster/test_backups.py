@@ -143,8 +143,9 @@ def test_a_copy_in_the_place_of_the_metadata_is_noticed_before_anything_is_freed
     shutil.move(tmp_path / "copy", cluster.store_folder)
     with pytest.raises(ClusterError, match="is a copy and may be out of date; run `pinfold restore`"):
         cluster.restart("directory")
-    assert "is a copy and may be out of date" in cli("doctor", code=1).out
+    assert "is a copy and may be out of date" in cli("doctor", "--timeout=200ms", code=1).out
     assert cli("restore", "--json").data["kept"].endswith(".before-1")
-    assert re.search(r"1 in .*; the newest is .*before-1, 0.0 hours old, at revision \d+", cli("doctor", code=None).out)
+    findings = cli("doctor", "--timeout=200ms", code=None).out
+    assert re.search(r"1 in .*; the newest is .*before-1, 0.0 hours old, at revision \d+", findings)
     cluster.restart("directory")
     cluster.wait_ready()
