@@ -32,6 +32,7 @@ from ..backends.metadata.etcd_allowlist import SharedAllowlist
 from ..core.directory.restoring import floor_at
 from ..core.driver import TermEnded
 from ..core.errors import WorldError
+from ..loops import TURN_MS_MAX
 from ..loops.directory import DirectoryLoop, Identity
 from ..loops.logs import Log
 from ..loops.roles import Roles
@@ -46,6 +47,8 @@ from .serving import OPEN, ProcessHost, announce, is_beyond_loopback, metrics_pa
 POLL_S: Final = 0.1
 STUCK_S: Final = 60.0
 """A leader whose loop has not turned for this long resigns."""
+IDLE_LEASES: Final = 5
+"""Node leases of silence after which a leader without live nodes resigns. It cannot tell isolation from an idle cluster."""
 FATAL: Final = (StoreCopied, StoreDamaged, StoreForeign, StoreVersion, ConfigError)
 
 
@@ -146,15 +149,15 @@ class ElectedDirectory:
 
     def _serve(self, loop: DirectoryLoop) -> int:
         """Return an exit code, or raise the reason to step down."""
-        inputs, give_up_ms = -1, float("inf")  # the first turn sets the deadline, even without an input
+        inputs, patience_ms = -1, 0.0  # the first turn sets the patience, even without an input
         while (code := loop.turn()) is None:
+            patience_ms -= min(TURN_MS_MAX, 1_000 * (clock_s() - self._turned_s))  # a stall is not silence
             self._pulse()
-            state = loop.machine.state
             if not self._election.leading:
                 raise StoreFenced("another directory was elected")
             if inputs != (inputs := loop.figures.counts.get("inputs", 0)):
-                give_up_ms = state.meta.clock_ms + (loop.machine.config.node_lease_ms if state.node_due else float("inf"))
-            elif state.meta.clock_ms > give_up_ms and self._election.lags_ms:
+                patience_ms = loop.machine.config.node_lease_ms * (1 if loop.machine.state.node_due else IDLE_LEASES)
+            elif patience_ms < 0 and self._election.lags_ms:
                 self._eligible_s = clock_s() + self.settings.etcd.lease_ms / 1_000  # let a standby win the election
                 raise StoreFenced("no node or client reaches this directory")
         if code == 3:

@@ -1,6 +1,8 @@
 """The election and the shared allowlist on a real etcd, with a clock that the test controls."""
 
+from contextlib import suppress
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -8,6 +10,8 @@ from pinfold.backends.base import StoreFenced, StoreUnreachable
 from pinfold.backends.metadata import election
 from pinfold.backends.metadata.etcd import EtcdStore
 from pinfold.backends.metadata.etcd_allowlist import SharedAllowlist
+from pinfold.processes import standby
+from pinfold.settings.sources import load
 from pinfold.testing.records import KIT_SCHEMA
 from tests.etcd_server import NEEDS_ETCD
 
@@ -82,6 +86,16 @@ def test_the_leader_sees_live_standbys_and_forgets_dead_ones(world):
     wins(world.a)
     wins(world.a)
     assert world.a.lags_ms == {}
+
+
+@pytest.mark.parametrize(("nodes", "standbys", "turns"), [(1, 1, 5), (0, 1, 17), (1, 0, 100)])
+def test_a_leader_without_input_resigns_if_there_is_a_standby(monkeypatch, nodes, standbys, turns):
+    loop = Mock(**{"figures.counts": {}, "machine.config.node_lease_ms": 3_000, "machine.state.node_due": nodes})
+    loop.turn.side_effect = [None] * 99 + [0]
+    monkeypatch.setattr(standby, "clock_s", lambda: 60 * loop.turn.call_count)  # each stall counts as one second
+    with suppress(StoreFenced):
+        standby.ElectedDirectory._serve(Mock(settings=load({}).settings, _turned_s=0, _election=Mock(lags_ms=standbys)), loop)
+    assert loop.turn.call_count == turns
 
 
 def test_an_outdated_allowlist_file_restores_no_revoked_key(server):

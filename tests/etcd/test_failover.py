@@ -12,7 +12,7 @@ import pytest
 import yaml
 from click.testing import CliRunner
 
-from benchmarks.failover import BLOCK, Load, await_standby, command, fail_over, key_of
+from benchmarks.failover import BLOCK, Load, await_standby, command, counters, fail_over, key_of
 from pinfold import CallFailed, connect
 from pinfold.backends.base import StoreCopied, StoreFull
 from pinfold.backends.metadata.etcd import EtcdStore
@@ -60,6 +60,25 @@ def test_a_directory_that_is_elected_while_isolated_resigns():
             cluster.wait_until(lambda: "no node or client reaches" in log.read_text())
             workload.next_put()
             assert cluster.leader() == leader
+
+
+def test_an_isolated_directory_without_live_nodes_resigns():
+    values = VALUES | {"directory.node_lease": "600ms", "node.heartbeat": "100ms"}
+    with ChaosCluster(ClusterOptions(("n1",), values=values, directories=2, etcd_members=1)) as cluster:
+        cluster.pause("n1")
+        cluster.wait_until(lambda: not cluster.status().nodes[0].alive)
+        await_standby(cluster)
+        leader = cluster.leader()
+        [standby] = set(cluster.directories) - {leader}
+        log = cluster.member(standby).log_file
+        terms = log.read_text().count("term started")
+        with cluster.partition(standby, ["n1", "client"]):
+            cluster.terminate(leader)
+            cluster.wait_until(lambda: log.read_text().count("term started") > terms)
+            cluster.resume("n1")
+            cluster.restart(leader)
+            cluster.wait_until(lambda: counters(cluster))
+            cluster.connect(timeout_ms=30_000).put_cache(key_of(1), [BLOCK])
 
 
 def test_service_and_state_survive_each_kind_of_failure():
