@@ -31,6 +31,7 @@ from ..ids import (
     Peer,
     SessionId,
 )
+from ..reports import Condition, InventoryEntry
 from .rows import NOWHERE, can_be_heir, is_readable
 from .state import Copy, DirectoryState, Group, Rank, Unsettled
 from .table import READABLE
@@ -250,6 +251,13 @@ def is_at_rest(g: Group, copies: tuple[Copy, ...]) -> bool:
     else:
         return True
     return False
+
+
+def is_unchanged(state: DirectoryState, group: GroupId, copy: Copy, entry: InventoryEntry | None) -> bool:
+    """Does an inventory merely confirm the record? A fast path, because puts wait for the comparison after a failover."""
+    if entry is None or entry.condition is not Condition.VERIFIED or copy.role is not AUTHORITATIVE or copy.absent:
+        return False
+    return entry.tier is copy.tier and copy.id not in state.hints and entry.manifest == state.groups[group].manifest
 
 
 def left_to_do(state: DirectoryState, g: Group, copies: tuple[Copy, ...]) -> Unsettled | None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import chain, islice
+from operator import itemgetter
 from typing import Final
 
 from ..ids import AUTHORITATIVE, LOCAL, REMOTE, REPLICA, NodeName
@@ -117,7 +118,8 @@ def rebuild(state: DirectoryState, config: DirectoryConfig) -> None:
             for scope, rank in found:
                 entries.setdefault(scope, []).append(rank)
     state.evictable = {scope: sum([rank[-2] for rank in ranks]) for scope, ranks in entries.items()}
-    state.order = {scope: in_parts(sorted(ranks)) for scope, ranks in entries.items()}
+    # Presorting by one number leaves few tuple comparisons, which are slow.
+    state.order = {scope: in_parts(sorted(sorted(ranks, key=itemgetter(1)))) for scope, ranks in entries.items()}
 
 
 def lowest(turn: Turn, scope: Scope) -> Rank | None:

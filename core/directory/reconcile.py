@@ -25,7 +25,7 @@ from ..reports import (
     TierChanged,
 )
 from . import adopting, membership, moving, rollback
-from .indexes import ids_after
+from .indexes import ids_after, is_unchanged
 from .ledger import authority_of, copy_in, happen, order_freeing, order_making, order_scan, read_off
 from .rows import Known
 from .state import Comparison, Copy, Group, Link, Node, Parts, ScanNote
@@ -224,7 +224,7 @@ def _compare_next(turn: Turn, node: Node, work: Comparison, most: int) -> None:
     for copy_id in listed:
         group_id = state.group_of.get(copy_id)
         copy = None if group_id is None else copy_in(state.copies[group_id], copy_id)
-        if group_id is None or copy is None:
+        if group_id is None or copy is None or is_unchanged(state, group_id, copy, entries.get(copy_id)):
             continue
         # Absence counts only if nothing was ordered about the copy after the inventory was taken (INV-1).
         counts = work.term == state.meta.term and work.number >= state.ordered.get(copy_id, 0)
