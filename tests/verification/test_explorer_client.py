@@ -7,7 +7,13 @@ from pinfold.chaos.faults.planting import Planting
 from pinfold.core.client import get, holds, numbers, put, session, steps
 from pinfold.core.client.wire import News
 
+WILL_HAPPEN = numbers.will_happen
 MUTANTS = {
+    # Only the model checker is known to kill this one (specs/explorer.md).
+    "a sealed put surely failed": (
+        "client_put_cancelled", "failed definitely", WILL_HAPPEN,
+        lambda turn, record: record.step != "await" and WILL_HAPPEN(turn, record),
+    ),
     "a late response keeps its pin": ("client_put_cancelled", "leaked", holds.give_back, lambda turn, answer: None),
     "a cancelled put surely failed": ("client_put_cancelled", "failed definitely", numbers.will_happen, lambda *_: False),
     "a put trusts the node": (
