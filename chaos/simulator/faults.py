@@ -75,6 +75,12 @@ class SimStore(MemoryStore):
     commits: Callable[[], int]
     waits: Callable[[int], None]
     predecessor: MemoryStore | None = None
+    leased_term = 0
+    """A fault: reported instead of the stored term, as by a deposed leader that still trusts its election lease."""
+
+    @property
+    def term(self) -> int:
+        return self.leased_term or super().term
 
     def commit(self, writes: Sequence[Write]) -> Outcome:
         fault = self._faults[0] if self._faults and writes and not self.full else None
@@ -174,6 +180,7 @@ class SimTier(MemoryTier):
         self.tell_lost: Callable[[], object] | None = None
         """Set: it is a device that is lost, and who finds that out tells its process, which then ends."""
         self._opened = True
+        self._fence = 0
 
     def crash(self) -> None:
         """The next process opens what is there now: perhaps the empty mount point."""
@@ -237,6 +244,17 @@ class SimTier(MemoryTier):
             if found.copy == copy:
                 return found
         raise TierLost(f"{copy} is not here")
+
+    def fence(self, shard: int, term: int) -> None:
+        """See `FencedStore`."""
+        self._fence = max(self._fence, term)
+
+    def release_in(self, term: int, instance: Instance) -> None:
+        """See `FencedStore`."""
+        if term < self._fence and any(found.copy == instance.copy for found in super().scan().found):
+            self._counts.note("late deletions fenced")
+        else:
+            self.release(instance)
 
     def bytes_of(self, copy: Any) -> dict[Any, bytes]:
         """What is kept of a copy, by block."""

@@ -4,10 +4,11 @@ import gc
 import os
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import time
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
@@ -214,6 +215,15 @@ def test_history_is_compacted_by_time(tmp_path):
                 assert time.monotonic() < begun + 30, "never compacted"
                 time.sleep(0.05)
         assert time.monotonic() - begun >= 0.5
+
+
+def test_a_member_that_never_responds_is_bypassed(server):
+    with socket.create_server(("127.0.0.1", 0)) as hung:
+        urls = [f"http://127.0.0.1:{hung.getsockname()[1]}", *server.urls]
+        with closing(etcd_client.Etcd(urls, "hung")) as etcd:
+            with pytest.raises(base.StoreUnreachable):
+                etcd.view(b"c/", once_s=0.1)
+            assert etcd.view(b"c/", once_s=5).revision
 
 
 def test_a_corrupt_journal_is_refused(server):
