@@ -260,9 +260,16 @@ def size(text: str) -> int:
     return parse_size_bytes(text)
 
 
+def _rate(text: str) -> int:
+    amount = text.strip().removesuffix("/s")
+    if re.search("[KMGTkmgt]b$", amount):  # 10Gb/s usually means bits
+        raise ValueError
+    return size(amount)
+
+
 DURATION = _Parsed("duration", duration, "200ms, 1s or 5m")
 SIZE = _Parsed("size", size, "4KiB or 64MiB")
-RATE = _Parsed("rate", lambda text: size(text.strip().removesuffix("/s")), "200MiB/s")
+RATE = _Parsed("rate", _rate, "200MiB/s or 1GB/s (bytes, not bits)")
 
 
 def _names(_context: click.Context, parameter: click.Parameter, text: str) -> tuple[str, ...]:

@@ -90,7 +90,7 @@ def test_service_and_state_survive_each_kind_of_failure():
         with Load(cluster) as workload:
             cluster.wait_until(lambda: admits(cluster, early))
             fail_over(cluster, workload, "pause")
-            assert "write 1.0MiB/s" in cli(cluster, "limits")
+            assert "write 1MiB/s" in cli(cluster, "limits")
             # Revoked from another host: the directories' own file still lists the key.
             cli(cluster, "keys", "remove", "--list", cluster.data / "elsewhere", "--", read_key(early).pair.public)
             cluster.wait_until(lambda: not admits(cluster, early))

@@ -52,7 +52,7 @@ class Cell:
         if failed and self.silent and monotonic() >= self._quiet_until:
             self._quiet_until = monotonic() + WARN_S
             LOG.warning("pinfold: lookups skip cell %s until it responds (%s)", self.name, failed)
-        self.silent = failed is not None
+        self.silent = failed is not None and failed.refusal.reason != "RateLimited"
 
 
 class Router:
