@@ -41,6 +41,7 @@ nav:
       - docs/operations/capacity.md
       - docs/operations/cells.md
       - docs/operations/tenants.md
+      - docs/operations/hot-spots.md
       - docs/operations/security.md
       - docs/operations/monitoring.md
       - docs/operations/troubleshooting.md

@@ -37,7 +37,7 @@ from benchmarks.measure import FULL, QUICK, Found, python, say
 
 SHORT = ("full_cache", "cache_rate", "bytes_rate", "metadata_rate", "step_rate", "wire_rate", "growth")
 LONG = (*SHORT, "first_token", "replay_rate")
-SECTIONS = (*LONG, "usable_hits", "hit_rate", "keys_rate", "cells", "tenants")
+SECTIONS = (*LONG, "usable_hits", "hit_rate", "keys_rate", "cells", "tenants", "hot_chain")
 
 
 def _end(number: int, _frame: FrameType | None) -> None:

@@ -30,6 +30,8 @@ class Route:
     blocks: int
     size_bytes: int
     moving: bool = False
+    replicas: tuple[tuple[CopyId, NodeName, Peer, Tier], ...] = added(())
+    """Other copies that can serve the read."""
 
     @property
     def cell(self) -> str:
@@ -141,6 +143,8 @@ class ReplicaAccepted:
     group: GroupId
     copy: CopyId
     revision: int
+    enough: bool = added(False)
+    """The requested number of copies is readable already, so nothing was started."""
 
 
 @define
@@ -404,6 +408,19 @@ class Holder:
 
 
 @define
+class HotChain:
+    """A frequently read chain of `groups` groups. `reads_per_s` and `nodes` are those of its first group, `head`."""
+
+    head: GroupId
+    tenant: str
+    model: str
+    groups: int
+    reads_per_s: int
+    bytes_per_s: int
+    nodes: tuple[NodeName, ...]
+
+
+@define
 class StatusReport:
     """Cluster status. `counters` are (name, value) pairs sorted by name, such as applied commands, refusals and evictions. Names
     with a slash are latency histograms (`loops/figures.py`)."""
@@ -423,6 +440,8 @@ class StatusReport:
     """The owners of the oldest holds, oldest first."""
     limits: tuple[TenantLimits, ...] = added(())
     """The tenant limits that were set at run time."""
+    hottest: tuple[HotChain, ...] = added(())
+    """Up to ten chains with the most read traffic in the last few seconds."""
 
 
 @define

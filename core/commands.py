@@ -155,6 +155,8 @@ class Replicate:
     group: GroupId
     target: NodeName
     deadline_ms: int = 0
+    copies: int = added(0)
+    """If nonzero, add a replica only if fewer copies are readable and none is being created."""
 
 
 @define

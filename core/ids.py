@@ -82,6 +82,8 @@ def _cell_of(number: int) -> str:
     return label.to_bytes((label.bit_length() + 7) // 8, "big").decode(errors="replace")
 
 
+COPIES_MAX = 8
+"""Copies of one group that a put may request, or that balancing creates."""
 NO_COPY = CopyId(-1, -1, -1)
 """The null copy ID. It is a value rather than `None` so that transition functions keep a fixed shape."""
 

@@ -99,6 +99,8 @@ class Heartbeat:
     """Shared stores whose scan is still running."""
     demands: tuple[tuple[str, int, int], ...] = added(())
     """Per tenant, since the last heartbeat: the millionths of its read limit that it could use here, and its throttled reads."""
+    shared: tuple[int, ...] = added(())
+    """How many of each count in `reads` were shared-memory reads; empty if none were."""
 
 
 class Condition(IntEnum):

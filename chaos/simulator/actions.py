@@ -95,6 +95,17 @@ def get(run: Run, client: int, group: int, place: int, policy: int, flag: int, t
     _ask(run, client, op, timeout)
 
 
+def hot_spot(run: Run, client: int, group: int, flag: int) -> None:
+    """Put a group, with two copies if `flag` is set, and read it often enough for automatic replication."""
+    if CLIENTS[client] in run.world.members:
+        run.put(CLIENTS[client], group, NodeName(""), False, TIMEOUTS[2], 1 + flag)
+    for _ in range(20):
+        _ask(run, client, GetGroup(SPECS[group].group))
+        run.world.advance(30)
+    if run.world.directory is not None and SPECS[group].group in run.world.directory.state.hot:
+        run.world.counts.note("hot spots replicated")
+
+
 def pin(run: Run, client: int, group: int, policy: int, place: int) -> None:
     """Any copy near a node; else the group's first copy, which may be gone."""
     of, near = SPECS[group].group, _place(run, place)

@@ -217,12 +217,12 @@ class Run:
         if number in self.futures and self.futures[number].cancel():
             del self.futures[number], self.asked[number]
 
-    def put(self, client: str, number: int, node: Any, keep: bool, timeout_ms: int) -> None:
+    def put(self, client: str, number: int, node: Any, keep: bool, timeout_ms: int, copies: int = 1) -> None:
         self.versions += 1
         data = tuple([Lent(block) for block in content(number, self.versions)])
         self.version_of[manifest(number, self.versions)] = self.versions
         tier = Tier.HBM if self.world.shape.hbm and number % 2 else Tier.DRAM
-        op = PutGroup(SPECS[number], checksums(data), data, node, tier, self.request(), keep_pin=keep)
+        op = PutGroup(SPECS[number], checksums(data), data, node, tier, self.request(), keep_pin=keep, copies=copies)
         call = self.ask(client, op, timeout_ms)
         if call in self.futures:
             self.futures[call].add_done_callback(lambda _: give_back(data))

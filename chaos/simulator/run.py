@@ -12,7 +12,7 @@ from attrs import define, evolve, field
 from ...core.errors import PinfoldError
 from ...transport.inproc import Faults
 from . import trouble as t
-from .actions import CALLS, Action, arguments, drain, evict, get, purge, put, release
+from .actions import CALLS, Action, arguments, drain, evict, get, hot_spot, purge, put, release
 from .end import finish
 from .model import GROUPS, Run
 from .shape import STORMS, Chance, Shape, shape_of
@@ -59,6 +59,8 @@ _PURGES: Final[dict[Action, int]] = {purge: 1, t.crash_directory: 1, t.pause_nod
 
 _DEVICES: Final[dict[Action, int]] = {t.device_fails: 8, t.slow_work: 3, t.tier_fails: 4, t.crash_node: 2}
 
+_HOT: Final[dict[Action, int]] = {hot_spot: 6, t.crash_directory: 1, t.crash_node: 2, t.cut: 2}
+
 PROFILES: Final[dict[str, Profile]] = {
     each.name: each
     for each in (
@@ -71,6 +73,7 @@ PROFILES: Final[dict[str, Profile]] = {
         Profile("tiers", "failed or slow I/O, full tiers, corruption, data loss", _TIERS, {"wire": _QUIET, "bite": 1}),
         Profile("devices", "exhausted, slow or lost device memory", _DEVICES, {"wire": _QUIET, "hbm": 6}),
         Profile("purges", "purges, with diskless nodes and directory", _PURGES, {"wire": _QUIET, "memory": True, "ssd": 0}),
+        Profile("hot", "hot spots, with crashes and partitions", _HOT, {"nodes": 3, "dram": 16, "balance_mib_per_s": 1}),
         Profile("storm", "all faults except device faults", t.FAULTS, {"wire": STORMS[1], "drift": True}),
         Profile("shipped", "all faults, with default settings", t.FAULTS, {"wire": STORMS[1], "shipped": True}),
         Profile("mixed", "chosen by the seed: network faults only, a few of every kind, or many", t.FAULTS, by_seed=True),

@@ -73,6 +73,7 @@ class Shape:
     """The most that the directory has."""
     quota: int = 0
     """The most slots that a tenant may have; 0: any."""
+    balance_mib_per_s: int = 32
     memory: bool = False
     """The directory keeps its records in memory alone."""
     drift: bool = False
@@ -135,7 +136,7 @@ def directory_config(shape: Shape) -> DirectoryConfig:
         move_ms=2_000, repair_ms=300, scan_ms=700, backoff_ms=50, backoff_ms_max=500, wait_ms_max=3_000, window=32,
         batch_items=8, session_holds_max=40, eviction=shape.eviction, placement=shape.placement, spill=shape.spill,
         high=900, low=600, drain_moves_max=2, housekeeping_items=shape.bite, groups_max=shape.groups,
-        quotas=(("*", shape.quota),) if shape.quota else (),
+        quotas=(("*", shape.quota),) if shape.quota else (), balance_mib_per_s=shape.balance_mib_per_s,
     )  # fmt: skip
 
 

@@ -17,7 +17,7 @@ from ...core.effects import Instance
 from ...core.events import QuarantineLifted, WriterUncertain
 from ...core.ids import Role, Tier
 from . import recovery
-from .actions import CALLS, LENGTHS, TWIN, Action, process_of, purge
+from .actions import CALLS, LENGTHS, TWIN, Action, hot_spot, process_of, purge
 from .checks import broken
 from .faults import SimTier
 from .member import Member
@@ -422,6 +422,7 @@ SHOWS: Final[dict[Action, tuple[str, ...]]] = {
     metadata_lost: ("metadata begun anew", "metadata put back from a backup"),
     purge: ("purges",),
     unmounted: ("folders unmounted", "folders used while they were away", "folders without a mark refused"),
+    hot_spot: ("hot spots replicated",),
 }
 """What each fault counts as once it has happened (`faults.Counts`)."""
 

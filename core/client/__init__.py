@@ -224,7 +224,7 @@ def told(turn: Turn, event: a.Told) -> None:
     if isinstance(answer, a.Refused) and answer.refusal.reason in DOOR:
         wire.put_off(turn, exchange, answer.refusal)
         return
-    of_session = exchange.owner == BACKGROUND or isinstance(answer, a.SessionClosed)
+    of_session = (exchange.owner == BACKGROUND and exchange.slot != "refresh") or isinstance(answer, a.SessionClosed)
     if event.term < state.term or (event.revision < state.revision and not of_session):
         turn.count("old_answers")
         wire.put_off(turn, exchange)
@@ -320,7 +320,7 @@ def _overdue(turn: Turn, exchange: Exchange) -> None:
     if exchange.slot == "open" and not session.needed(turn) and not turn.state.queue:
         wire.drop(turn, exchange)  # nobody wants a session any more; the same token is used when somebody does
         session.stop_opening(turn)
-    elif exchange.slot == "seek" and not routes.is_wanted(turn, exchange):
+    elif exchange.slot in ("seek", "refresh") and not routes.is_wanted(turn, exchange):
         wire.drop(turn, exchange)
     else:
         wire.overdue(turn, exchange)

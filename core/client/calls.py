@@ -71,6 +71,8 @@ class PutGroup:
     """The result of `BeginGroup`, if `WriteBlocks` has already written the blocks and only sealing remains."""
     beside: GroupId | None = None
     """See `Create.beside`."""
+    copies: int = 1
+    """The put completes when this many copies are readable, each on another node."""
 
 
 @define

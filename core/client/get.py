@@ -27,7 +27,7 @@ from .. import commands as c
 from .. import requests as r
 from ..errors import Refusal
 from ..ids import NO_COPY, CopyId, MovePolicy, NodeName, manifest_hash
-from . import routes, wire
+from . import routes, spreading, wire
 from .calls import Done, GetGroup, GotGroup, ReadRoute
 from .holds import still_ours
 from .numbers import submit
@@ -69,6 +69,7 @@ def find(turn: Turn, record: CallRecord) -> None:
     known = None if record.attempt else known_route(turn, op)  # after a stale route, only the directory's word counts
     if known is not None:
         routes.recall(turn, op.group)
+        spreading.note_read(turn, turn.state.routes[op.group])
         read(turn, record, known)
     elif needs_pin(op):
         record = turn.update(record, step="pin", sleep_until=0)
@@ -116,7 +117,15 @@ def wanted(record: CallRecord) -> tuple[int, ...]:
     return op.blocks or tuple(range(record.route.blocks))
 
 
+def _may_choose(turn: Turn, record: CallRecord) -> bool:
+    """Whether any copy will do. A pinned read uses the pinned copy."""
+    is_local_only = turn.config.degradation is Degradation.LOCAL_ONLY and wire.is_open(turn, DIRECTORY)
+    return isinstance(record.op, GetGroup) and not needs_pin(record.op) and not is_local_only
+
+
 def read(turn: Turn, record: CallRecord, route: a.Route) -> None:
+    if route.replicas and _may_choose(turn, record) and route.node != (getattr(record.op, "near", "") or turn.config.near):
+        route = spreading.choose(turn, route)
     record = turn.update(record, step="read", route=route, cursor=0, parts=(), sleep_until=0)
     fill(turn, record)
 
@@ -183,15 +192,19 @@ def _complete(turn: Turn, record: CallRecord, route: a.Route, blocks: tuple[int,
 
 
 def stale(turn: Turn, record: CallRecord, refusal: Refusal) -> None:
-    """The route did not work: let everything of this attempt go, and ask the directory again (ROUTE-1)."""
+    """The route did not work: let everything of this attempt go, and try another copy or the directory (ROUTE-1)."""
     turn.count("stale_routes")
     route = record.route
     if route is not None:
+        spreading.discard(turn, route)
         routes.forget(turn, route.group, route.copy)
     record = let_go(turn, record)
     if refusal.reason in ROTTEN:
         turn.count("rotten_reads")
         record = turn.update(record, rotten=record.rotten or refusal)
+    if route is not None and route.replicas and _may_choose(turn, record):
+        read(turn, record, spreading.next_copy(route))
+        return
     if isinstance(record.op, ReadRoute):
         give_up(turn, record, refusal)
         return

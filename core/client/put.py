@@ -20,7 +20,7 @@ from .. import requests as r
 from ..errors import Refusal
 from ..evolve import evolve
 from ..ids import NO_COPY, CopyId, HoldId, NodeName, Peer, manifest_hash
-from . import routes, wire
+from . import redundancy, routes, wire
 from .calls import BeginGroup, Done, PutDone, PutGroup, WriteBlocks
 from .holds import still_ours
 from .numbers import submit
@@ -78,7 +78,9 @@ def _unreachable(turn: Turn) -> tuple[NodeName, ...]:
 def hear(turn: Turn, record: CallRecord, news: News) -> None:
     """Something that this call waited for has come."""
     answer = news.answer
-    if isinstance(record.op, BeginGroup) and isinstance(answer, a.Created | a.Joined | a.Exists):
+    if record.stored is not None:
+        redundancy.hear(turn, record, record.stored, news)
+    elif isinstance(record.op, BeginGroup) and isinstance(answer, a.Created | a.Joined | a.Exists):
         finish(turn, record, Done(answer, news.term, news.revision))
     elif isinstance(answer, r.Written):
         fill(turn, turn.update(record, unknown_until=0))
@@ -223,7 +225,7 @@ def _done(turn: Turn, record: CallRecord, copy: CopyId, created: bool, news: New
         hold = record.hold
         record = turn.update(record, hold=None)
     done = PutDone(op.spec.group, copy, hold, created)
-    finish(turn, record, Done(done, news.term, news.revision))
+    (redundancy.start if op.copies > 1 else finish)(turn, record, Done(done, news.term, news.revision))
 
 
 # ---- when it does not go straight ------------------------------------------------------------------------------
@@ -287,7 +289,7 @@ def _settles(refusal: Refusal, news: News | None) -> bool:
 
 def wake(turn: Turn, record: CallRecord) -> None:
     """The pause is over."""
-    create(turn, record)
+    (create if record.stored is None else redundancy.request)(turn, record)
 
 
 # ---- some blocks at a time -------------------------------------------------------------------------------------

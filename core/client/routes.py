@@ -49,7 +49,7 @@ def recall(turn: Turn, group: GroupId) -> CachedRoute | None:
 def forget(turn: Turn, group: GroupId, copy: CopyId = NO_COPY) -> None:
     """Drop the route (of this copy, if one is named). What it led to is still the oldest that may be read."""
     known = turn.state.routes.get(group)
-    if known is not None and copy in (NO_COPY, known.route.copy):
+    if known is not None and (copy in (NO_COPY, known.route.copy) or _is_replica(known.route, copy)):
         _keep(turn, turn.state.left, group, known.route.copy.revision)
         del turn.state.routes[group]
 
@@ -62,7 +62,11 @@ def is_news(state: ClientState, group: GroupId, copy: CopyId) -> bool:
     before = state.left.get(group, 0)
     known = state.routes.get(group)
     left = max(before, state.left.get(group, 0))
-    return copy.revision >= left and (known is None or copy >= known.route.copy)
+    return copy.revision >= left and (known is None or copy >= known.route.copy or _is_replica(known.route, copy))
+
+
+def _is_replica(route: a.Route, copy: CopyId) -> bool:
+    return any(one[0] == copy for one in route.replicas)
 
 
 def learn(turn: Turn, body: c.Body, answer: a.ItemAnswer, term: int) -> None:

@@ -18,7 +18,7 @@ from ..commands import Batch, Body, Unpin, Unref
 from ..errors import Refusal
 from ..evolve import evolve
 from ..ids import CopyId, GroupId, HoldId, HoldKind, NodeName, Peer, SessionId, Tier
-from .calls import CallId, Op
+from .calls import CallId, Done, Op
 from .pacing import Breaker, BreakerLimits, TokenBucket, full
 
 BACKGROUND: CallId = ""
@@ -253,6 +253,7 @@ class CachedRoute:
     near: NodeName
     term: int
     revision: int
+    reads: int = 0
 
 
 @define
@@ -308,6 +309,8 @@ class CallRecord:
     parts: tuple[Part, ...] = ()
     rotten: Refusal | None = None
     """The first answer that said that the bytes are not those that were sealed."""
+    stored: Done | None = None
+    """The result of a put that waits for further copies."""
 
 
 @define
@@ -358,6 +361,11 @@ class ClientState:
     """Of the nodes that this client has written to."""
     old_sessions: tuple[SessionId, ...] = ()
     """Sessions that held something in a replaced cluster. Using such an ID again would make old hold IDs valid."""
+    refreshing: dict[GroupId, None] = field(factory=dict)
+    """Groups whose routes the first read after `refresh_at` looks up again."""
+    refresh_at: int = 0
+    replicating: dict[CallId, None] = field(factory=dict)
+    """Puts that wait for further copies. Only the first `REPLICATING_MAX` request them."""
 
     def copy(self) -> ClientState:
         new = ClientState(self.random, self.calls_bucket, self.retries_bucket)
@@ -367,6 +375,7 @@ class ClientState:
             setattr(new, name, getattr(self, name).copy())
         new.calls = {call: evolve(record) for call, record in self.calls.items()}
         new.exchanges = {token: evolve(exchange) for token, exchange in self.exchanges.items()}
+        new.refreshing, new.refresh_at, new.replicating = self.refreshing.copy(), self.refresh_at, self.replicating.copy()
         new.stalled = {peer: calls.copy() for peer, calls in self.stalled.items()}
         return new
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import islice
 from typing import Any
 
 from .. import answers as a
@@ -18,6 +19,8 @@ from .state import CallRecord
 from .wire import DIRECTORY, Turn
 
 NOWHERE = Peer("")
+REPLICATING_MAX = 32
+"""Below `node.jobs_max`, beyond which a node fails transfers."""
 
 
 def let_go(turn: Turn, record: CallRecord) -> CallRecord:
@@ -45,6 +48,10 @@ def finish(turn: Turn, record: CallRecord, outcome: Done | Failed) -> None:
     """The call's one answer (ANSWER-1)."""
     let_go(turn, record)
     del turn.state.calls[record.call]
+    if record.stored is not None:
+        del turn.state.replicating[record.call]
+        for call in islice(turn.state.replicating, REPLICATING_MAX - 1, REPLICATING_MAX):
+            turn.news.append(wire.News(call, "admitted", None))
     turn.reply(record.call, outcome)
     if isinstance(outcome, Failed):
         turn.count(f"failed.{outcome.refusal.reason}")

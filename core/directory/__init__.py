@@ -24,6 +24,7 @@ from ..evolve import evolve
 from ..ids import FREEING, CopyId, HoldId, HoldKind, NodeName, SessionId
 from . import (
     admission,
+    balancing,
     creating,
     explaining,
     holds,
@@ -39,6 +40,7 @@ from . import (
     quotas,
     ranking,
     reconcile,
+    redundancy,
     restoring,
     rollback,
     sessions,
@@ -147,6 +149,7 @@ class Directory:
         state.shrunk = {name: None for name, capacity in capacities.items() if state.used.get(name, 0) > capacity}
         quotas.count_all(state, self.config)
         usage.recover(state)
+        balancing.recover(state)
         ranking.rebuild(state, self.config)
         state.lapsing = membership.still_lapsing(state)
         state.released = holds.still_released(state)
@@ -291,7 +294,7 @@ _BODIES: Final[dict[type, Callable[[Turn, SessionId, HoldId, Any], ItemAnswer | 
     commands.Unref: lambda turn, session, hold, body: holds.release(turn, session, body.hold, HoldKind.REF),
     commands.Move: lambda turn, session, hold, body: moving.move(turn, body),
     commands.CancelMove: lambda turn, session, hold, body: moving.cancel(turn, body),
-    commands.Replicate: lambda turn, session, hold, body: moving.replicate(turn, body),
+    commands.Replicate: lambda turn, session, hold, body: redundancy.replicate(turn, body),
     commands.DropReplica: lambda turn, session, hold, body: moving.drop_replica(turn, body),
     commands.Evict: lambda turn, session, hold, body: moving.evict_group(turn, body),
     commands.ReleaseRequest: lambda turn, session, hold, body: holds.release_request(turn, session, body.request),

@@ -10,6 +10,7 @@ from itertools import chain, islice
 
 from ..ids import CopyId, GroupId, Reason, Role, State
 from . import (
+    balancing,
     draining,
     eviction,
     heads,
@@ -65,6 +66,7 @@ def tick(turn: Turn) -> None:
     for node in [node for node in state.nodes.values() if node.draining]:
         draining.drain(turn, node)
     heads.replicate(turn)
+    balancing.advance(turn)
     prefetch.advance(turn)
     usage.save(turn)
     if repairs:
@@ -180,8 +182,10 @@ def next_due(turn: Turn) -> int:
     due += [waiting.due for waiting in state.deferred.values()]
     if (expiring := ranking.lowest(turn, ranking.EXPIRY)) is not None:
         due.append(expiring[0])
-    if state.common_heads or state.unsaved:
+    if state.common_heads or state.unsaved or state.balancing:
         due.append(now + turn.config.retry_after_ms)
+    if state.hot and not state.balancing:
+        due.append(state.balance_at)
     if state.passes:
         due.append(now if any(after for after, _ in state.passes.values()) else state.repair_at)
     if state.ending or state.crowding or any(state.easing.values()) or state.released or state.lapsing or state.comparing:

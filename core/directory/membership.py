@@ -12,7 +12,7 @@ from ..errors import Refusal
 from ..evolve import evolve
 from ..ids import CopyId, GroupId, NodeName, Peer, Reason, Role, Tier
 from ..reports import Heartbeat, Register
-from . import capacity, leases, moving, pinning, purging, tenants
+from . import capacity, heat, leases, moving, pinning, purging, tenants
 from .ledger import copy_in, happen, read_off
 from .state import DirectoryState, Group, Link, Mark, Node
 from .table import On
@@ -180,6 +180,8 @@ def heartbeat(turn: Turn, event: Heartbeat) -> None:
         group = state.group_of.get(copy)
         if group is not None:
             pinning.touch(turn, group, times=times)
+    if event.reads or node.name in state.heat:
+        heat.observe(turn, event)
     wanted = (not link.ready and node.name not in state.comparing) or not same_term or behind
     renewed = orders.HeartbeatSeen(meta.shard, meta.term, node.incarnation, wanted, event.facts)
     if state.tenants:
@@ -227,6 +229,7 @@ def lapse(turn: Turn, node: Node) -> None:
     state.arriving.pop(node.name, None)
     state.comparing.pop(node.name, None)
     state.easing.pop(node.name, None)
+    state.heat.pop(node.name, None)
     state.links[node.name] = Link(0, turn.now, False)
     turn.count("lapses")
     state.lapsing[node.name] = len(state.copies_at.get(node.name, ()))
@@ -294,7 +297,7 @@ def forget(turn: Turn, name: NodeName) -> None:
         turn.persist.append((effects.MARKS, name, None))
     if state.restored.pop(name, None) is not None:
         turn.persist.append((effects.RESTORED, name, None))
-    for table in (state.idle, state.links, state.numbers, state.shrunk):
+    for table in (state.idle, state.links, state.numbers, state.shrunk, state.balanced_at):
         table.pop(name, None)
     turn.count("nodes_forgotten")
 

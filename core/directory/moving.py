@@ -102,9 +102,9 @@ def _out_of_reach(turn: Turn, group: Group, target: NodeName) -> Refusal | None:
     return Refusal("UnknownNode", f"{node} cannot reach {store}", check="reaches_store")
 
 
-def _incoming(turn: Turn, group: Group, target: NodeName, store: bool, deadline_ms: int) -> Copy:
+def _incoming(turn: Turn, group: Group, target: NodeName, store: bool, deadline_ms: int, ordinal: int = 0) -> Copy:
     state, config = turn.state, turn.config
-    copy_id = CopyId(state.meta.shard, turn.revision + 1, 0)
+    copy_id = CopyId(state.meta.shard, turn.revision + 1, ordinal)
     tier = Tier.REMOTE_SSD if store else Tier.DRAM
     incarnation = 0 if store else state.nodes[target].incarnation
     due = turn.now + min(deadline_ms or config.move_ms, config.move_ms)
@@ -127,7 +127,7 @@ def cancel(turn: Turn, body: CancelMove) -> ItemAnswer | Refusal:
     return MoveCancelled(group.id, body.move, turn.state.groups[group.id].epoch, turn.revision)
 
 
-def replicate(turn: Turn, body: Replicate) -> ItemAnswer | Refusal:
+def replicate(turn: Turn, body: Replicate, ordinal: int = 0) -> ItemAnswer | Refusal:
     group = turn.group(body.group)
     if group is None:
         return Refusal("UnknownGroup", check="known")
@@ -144,7 +144,7 @@ def replicate(turn: Turn, body: Replicate) -> ItemAnswer | Refusal:
     there = bool(already_there(turn, group, target))
     if not there and (full := capacity.over_quota(turn, group.spec)):
         return full
-    copy = _incoming(turn, group, target, place, body.deadline_ms)
+    copy = _incoming(turn, group, target, place, body.deadline_ms, ordinal)
     room = capacity.has_room(turn, target, copy.slots)
     refusal = happen(turn, group, On.REPLICATE, copy, read_off(turn, group, copy, room=room, at_target=there))
     if refusal is not None:

@@ -5,10 +5,11 @@ from __future__ import annotations
 from typing import Final
 
 from ..answers import ItemAnswer, Pinned, PrefixPinned, Referred, Route
+from ..chance import splitmix64
 from ..commands import Pin, PinPrefix, Ref
 from ..errors import Refusal
-from ..ids import AUTHORITATIVE, NO_COPY, CopyId, GroupId, HoldId, HoldKind, MovePolicy, NodeName, Reason, SessionId, State
-from . import holds, indexes, prefetch
+from ..ids import AUTHORITATIVE, NO_COPY, CopyId, GroupId, HoldId, HoldKind, MovePolicy, NodeName, Reason, SessionId, State, Tier
+from . import heat, holds, indexes, prefetch
 from .ledger import NO_COPIES, copy_in, read_off, why_not
 from .moving import end_incoming
 from .rows import NOWHERE, Known, is_readable
@@ -28,7 +29,14 @@ def route(turn: Turn, group: Group, copy: Copy) -> Route:
     """The hint that a reader needs. If the group is at rest, the next readers find it."""
     if group.id not in turn.state.unsettled:
         indexes.enter_route(turn.state, group, turn.state.copies[group.id])
-    return indexes.route(turn.state, group, copy)
+    state = turn.state
+    found = indexes.route(state, group, copy)
+    for other in state.copies[group.id] if not copy.store else ():
+        if other.id != copy.id and is_readable(other) and not other.store:
+            tier = state.hints.get(other.id, other.tier)
+            if tier <= Tier.DRAM or heat.rate(state, group.id) >= heat.ONCE_A_SECOND:  # a lookup prefetches only `copy`
+                found.replicas += ((other.id, other.node, state.nodes[other.node].address, tier),)
+    return found
 
 
 def best(readable: list[Copy], near: NodeName) -> Copy:
@@ -44,6 +52,9 @@ def readable_copy(turn: Turn, group: GroupId, near: NodeName) -> Copy | None:
     if len(copies) == 1 and is_readable(copies[0]):
         return copies[0]
     readable = [copy for copy in copies if is_readable(copy)]
+    nodes = [copy.node for copy in readable if not copy.store]
+    if len(nodes) > 1 and near not in nodes and heat.rate(turn.state, group, heat.SERVED) >= heat.ONCE_A_SECOND:
+        near = nodes[splitmix64(turn.now + turn.revision) % len(nodes)]  # a pinned read cannot choose its copy
     return best(readable, near) if readable else None
 
 

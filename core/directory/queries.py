@@ -24,7 +24,7 @@ from ..errors import Refusal
 from ..ids import NO_COPY, CopyId, GroupId, NodeName, Peer, Reason, Role, State, Tier
 from ..reports import Part
 from ..selection import matches
-from . import capacity, health, pinning, prefetch, purging, table, texts
+from . import capacity, health, heat, pinning, prefetch, purging, table, texts
 from .holds import find, line_of
 from .indexes import drop_from, ids_after
 from .ledger import NO_COPIES, authority_of, copy_in
@@ -145,7 +145,7 @@ def status(turn: Turn, event: Status) -> QueryAnswer:
     counters = tuple(sorted(state.counters.items()))
     return StatusReport(
         tuple(lines), len(state.sessions), len(state.groups), sum(state.holding.values()) - sum(map(len, state.lost.values())),
-        turn.now, state.meta.store_id, counters,
+        turn.now, state.meta.store_id, counters, hottest=heat.hottest(turn),
         limits=tuple([state.tenants[name] for name in sorted(state.tenants) if turn.tenant in ("", name) or name == "*"]),
     )  # fmt: skip
 

@@ -244,6 +244,24 @@ class Deferred:
 
 
 @define
+class Heat:
+    """A node's read load at time `at`, and the rates of its hottest groups, hottest first: all reads, and served ones."""
+
+    at: int
+    load: int
+    rates: dict[GroupId, tuple[int, int]]
+
+
+@define
+class Hot:
+    """A group with automatic replicas: the rate that earned them, when it was last warm, and their slots."""
+
+    rate: int
+    warm_at: int
+    slots: int
+
+
+@define
 class Unsettled:
     """What time or housekeeping has yet to do about one group, and what waits for that. `indexes.py` keeps it."""
 
@@ -461,6 +479,12 @@ class DirectoryState:
     """Groups that have a priority, per tenant."""
     common_heads: dict[GroupId, None] = _dict()
     """Heads that may need a second copy (`heads.py`)."""
+    heat: dict[NodeName, Heat] = _dict()
+    hot: dict[GroupId, Hot] = _dict()
+    balancing: dict[tuple[GroupId, NodeName], int] = _dict()
+    """Planned tasks in order (`balancing.py`). `balance_at`: the next round. `balanced_at`: each node's last round."""
+    balance_at: int = 0
+    balanced_at: dict[NodeName, int] = _dict()
     prefetches: dict[GroupId, NodeName | None] = _dict()
     """Groups to load from a shared store, oldest first, with the preferred node; None once started (`prefetch.py`)."""
     deferred: dict[SessionId, Deferred] = _dict()
@@ -647,6 +671,9 @@ class DirectoryConfig:
     """Eviction policy. `adaptive` and `ttl` use a group's TTL, `adaptive` and `cost` its priority, `cost` its recompute cost."""
     placement: str = AFFINITY
     """Placement policy, which chooses the node for a new copy."""
+    balance_mib_per_s: int = 32
+    """Read traffic above which a node that is busier than the others has chains replicated or moved. A read counts as at least
+    256 KiB, and shared-memory reads do not count. 0 disables balancing."""
     high: int = 990
     """High watermark, in thousandths of capacity: eviction starts above it."""
     low: int = 985

@@ -328,6 +328,7 @@ def have_read(turn: Turn, request: HaveRead) -> None:
             for warmth in turn.state.warmth.values():
                 if copy in warmth:
                     warmth.move_to_end(copy)
+            turn.state.shared_reads[copy] = turn.state.shared_reads.get(copy, 0) + count
             _note_read(turn, copy, count)
 
 
@@ -336,6 +337,7 @@ def _note_read(turn: Turn, copy: CopyId, count: int) -> None:
     reads = turn.state.reads
     reads[copy] = reads.pop(copy, 0) + count
     if len(reads) > turn.config.reads_told_max:
+        turn.state.shared_reads.pop(next(iter(reads)), None)
         del reads[next(iter(reads))]
 
 

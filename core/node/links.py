@@ -175,6 +175,7 @@ def _beat(turn: Turn, link: Link, *, last: bool = False) -> None:
     stuck = stuck_lines(turn.state, turn.now, config.guard_stuck_ms, config.stuck_max)
     unheard = tuple([fact for copy, fact in turn.state.unheard.items() if copy.shard == link.shard])
     reads = tuple([(copy, times) for copy, times in turn.state.reads.items() if copy.shard == link.shard])
+    shared = tuple([turn.state.shared_reads.pop(copy, 0) for copy, _ in reads]) if turn.state.shared_reads else ()
     for copy, _ in reads:
         del turn.state.reads[copy]
     turn.state.links[link.shard] = evolve(link, heartbeat_at=turn.now + config.heartbeat_ms)
@@ -182,7 +183,7 @@ def _beat(turn: Turn, link: Link, *, last: bool = False) -> None:
         link.peer,
         Heartbeat(
             config.name, link.incarnation, link.term, link.number, turn.fills(), stuck, config.address,
-            peers_of(turn.state, link.shard), last, unheard, reads,
+            peers_of(turn.state, link.shard), last, unheard, reads, shared=shared,
         ),
     )
 

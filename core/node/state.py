@@ -384,6 +384,8 @@ class NodeState:
     """Queued promotions, oldest first: the target tier and the size in slots."""
     withdrawn: tuple[Tier, ...] = ()
     """Tiers whose device is lost."""
+    shared_reads: dict[CopyId, int] = Factory(dict[CopyId, int])
+    """The part of `reads` that used shared memory."""
 
     def copy(self) -> NodeState:
         """An independent state: dicts are copied, records are shared because nobody changes one."""
@@ -395,7 +397,7 @@ class NodeState:
             dict(self.failed_spills), dict(self.short), dict(self.unreadable), dict(self.uncompared), dict(self.unheard),
             dict(self.reads), self.next_number, self.move_again_at, None if self.unwritten is None else list(self.unwritten),
             self.read_back_at, self.scrub_at, self.started, self.fenced, dict(self.waiting), dict(self.promotions),
-            self.withdrawn,
+            self.withdrawn, dict(self.shared_reads),
         )  # fmt: skip
 
 

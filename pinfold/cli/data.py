@@ -18,7 +18,7 @@ from ..client.calls import verified
 from ..core import answers, commands
 from ..core.client import calls
 from ..core.commands import Spec
-from ..core.ids import GroupId, Key, Layout, MovePolicy, NodeName, State, Tier, group_id
+from ..core.ids import COPIES_MAX, GroupId, Key, Layout, MovePolicy, NodeName, State, Tier, group_id
 from ..settings.units import about_size
 from .calls import Caller, refused
 from .shared import DURATION, GROUP, SIZE, Given, pass_given, plain, shared
@@ -51,6 +51,7 @@ RANGE = {"default": "0:0", "callback": _range, "metavar": "FIRST:LAST", "show_de
 @click.option("--group-blocks", default=8, show_default=True, type=click.IntRange(1, 4096), help="Blocks per group.")
 @click.option("--node", default="", help="Preferred node. By default the directory chooses.")
 @click.option("--tier", default="dram", show_default=True, type=click.Choice(("dram", "ssd")), help="Preferred tier.")
+@click.option("--copies", default=1, type=click.IntRange(1, COPIES_MAX), help="Wait until this many nodes hold each group.")
 @click.option("--request", default="", help="Request ID to label the groups with.")
 @click.option("--priority", default=0, help="Higher values delay eviction under the `adaptive` and `cost` policies.")
 @click.option("--recompute-cost", default=0, help="Higher values delay eviction under the `cost` policy.")
@@ -77,7 +78,7 @@ def put(given: Given, /, source: BinaryIO, **options: Any) -> None:
             sizes.append(spec.sizes)
             yield calls.PutGroup(
                 spec, checksums(spec.checksum, blocks), tuple(blocks), NodeName(options["node"]),
-                Tier[options["tier"].upper()], options["request"],
+                Tier[options["tier"].upper()], options["request"], copies=options["copies"],
             )  # fmt: skip
 
     with Caller(given) as caller:

@@ -176,7 +176,8 @@ def _node_lines(found: requests.NodeStatus) -> list[str]:
 def top(given: Given, interval: int, looks: int) -> None:
     """Show a live dashboard in the terminal.
 
-    Displays tier usage, hit rate, holds, migrations, latency and refusals. With --json, prints one line per sample.
+    Displays tier usage, hit rate, holds, migrations, latency, refusals and the hottest chains.
+    With --json, prints one line per sample.
     """
     if not given.as_json and not sys.stdout.isatty():
         raise click.UsageError("top needs a terminal; pass --json to print one line per sample")

@@ -31,6 +31,7 @@ TABLES: Final = {
     "steps": ("step", "slowest at", "P50", "P99", "P99.9"),
     "holds": ("held by", "holds", "oldest"),
     "refusals": ("refused", "per second"),
+    "hottest": ("chain", "groups", "reads/s", "per second", "nodes", "tenant", "model"),
 }
 
 Rows = Iterable[tuple[str, ...]]
@@ -42,7 +43,8 @@ class Top(App[None]):
     BINDINGS: ClassVar[list[BindingType]] = [Binding("q,escape", "quit", "Quit")]
     CSS = """
     Screen { overflow: hidden; }
-    Grid { grid-size: 2 2; height: 1fr; }
+    Grid { grid-size: 2; height: 1fr; }
+    #hottest { column-span: 2; display: none; }
     DataTable { border: round $primary; height: 100%; overflow-x: hidden; }
     Sparkline { height: 2; margin: 0 1; }
     Label { margin: 0 1; width: 100%; }
@@ -104,11 +106,19 @@ class Top(App[None]):
         self._fill("steps", ((each.step, each.process, *told) for each, told in times))
         self._fill("holds", ((each.owner, str(each.holds), about_time(1_000 * each.oldest_ms)) for each in sight.holders))
         self._fill("refusals", ((reason, f"{each:.1f}") for reason, each in sight.refusals.items()))
+        self._fill("hottest", _hottest(sight))
+        self.query_one("#hottest").display = bool(sight.hottest)
 
     def _fill(self, name: str, rows: Rows) -> None:
         table = self.query_one(f"#{name}", DataTable)
         table.clear()
         table.add_rows([Text(printable(cell)) for cell in row] for row in rows)  # a str would be parsed as markup
+
+
+def _hottest(sight: Sight) -> Rows:
+    for chain in sight.hottest:
+        traffic = str(chain.groups), str(chain.reads_per_s), about_size(chain.bytes_per_s)
+        yield chain.head.hex(), *traffic, " ".join(chain.nodes), chain.tenant, chain.model
 
 
 def _tiers(sight: Sight) -> Rows:

@@ -289,13 +289,14 @@ class Connection(Base):
     def put_cache(
         self, key: Key, blocks: Sequence[Any], *, node: str = "", tier: Tier = Tier.DRAM, request: str = "",
         sequence: str = "", keep_pin: bool = False, block_ids: Sequence[str] = (), parent: Group | None = None,
-        priority: int = 0, recompute_cost: int = 0, ttl_ms: int = 0, checksum: str = "", timeout_ms: int = 0,
+        priority: int = 0, recompute_cost: int = 0, ttl_ms: int = 0, checksum: str = "", copies: int = 1, timeout_ms: int = 0,
     ) -> PutDone:  # fmt: skip
         """Write a group, one buffer per block, and wait until it is readable. `created` is false if it already existed.
 
         `node` and `tier` are placement preferences. `parent` is the preceding group of a prefix chain. `priority`,
         `recompute_cost` and `ttl_ms` are inputs to the eviction policy (`directory.eviction`). `sequence` and `block_ids` are
         labels. `checksum` names the algorithm; the default is the fastest one installed.
+        With `copies`, the call returns when that many nodes hold the group.
 
         Do not modify the buffers until the call returns. Raises ValueError if they do not match the key.
         """
@@ -303,7 +304,7 @@ class Connection(Base):
             calls.put(
                 key, blocks, node=node, tier=tier, request=request, sequence=sequence, keep_pin=keep_pin,
                 block_ids=block_ids, parent=parent, priority=priority, recompute_cost=recompute_cost,
-                ttl_ms=ttl_ms, checksum=checksum, device=self._loop.device,
+                ttl_ms=ttl_ms, checksum=checksum, copies=copies, device=self._loop.device,
             ),
             timeout_ms,
         )  # fmt: skip
@@ -347,7 +348,7 @@ class Connection(Base):
     def put_many(
         self, groups: Iterable[tuple[Key, Sequence[Any]]], *, node: str = "", tier: Tier = Tier.DRAM, request: str = "",
         keep_pin: bool = False, ttl_ms: int = 0, priority: int = 0, recompute_cost: int = 0,
-        parents: Sequence[Group | None] | None = None, timeout_ms: int = 0,
+        parents: Sequence[Group | None] | None = None, copies: int = 1, timeout_ms: int = 0,
     ) -> list[PutDone | CallFailed]:  # fmt: skip
         """Batched `put_cache`. Returns a result or a `CallFailed` for each `(key, blocks)` pair, in order.
 
@@ -355,7 +356,7 @@ class Connection(Base):
         """
         prepare = partial(
             chains.puts, groups, parents, node=node, tier=tier, request=request, keep_pin=keep_pin, ttl_ms=ttl_ms,
-            priority=priority, recompute_cost=recompute_cost, device=self._loop.device,
+            priority=priority, recompute_cost=recompute_cost, copies=copies, device=self._loop.device,
         )  # fmt: skip
         return self._run_all(prepare(), timeout_ms)
 

@@ -190,12 +190,12 @@ class AsyncConnection(Base):
     async def put_cache(
         self, key: Key, blocks: Sequence[Any], *, node: str = "", tier: Tier = Tier.DRAM, request: str = "",
         sequence: str = "", keep_pin: bool = False, block_ids: Sequence[str] = (), parent: Group | None = None,
-        priority: int = 0, recompute_cost: int = 0, ttl_ms: int = 0, checksum: str = "", timeout_ms: int = 0,
+        priority: int = 0, recompute_cost: int = 0, ttl_ms: int = 0, checksum: str = "", copies: int = 1, timeout_ms: int = 0,
     ) -> PutDone:  # fmt: skip
         request_ = await _in_thread(partial(
             calls.put, key, blocks, node=node, tier=tier, request=request, sequence=sequence, keep_pin=keep_pin,
             block_ids=block_ids, parent=parent, priority=priority, recompute_cost=recompute_cost,
-            ttl_ms=ttl_ms, checksum=checksum, device=self._loop.device,
+            ttl_ms=ttl_ms, checksum=checksum, copies=copies, device=self._loop.device,
         ))  # fmt: skip
         return await self._run(request_, timeout_ms)
 
@@ -233,11 +233,11 @@ class AsyncConnection(Base):
     async def put_many(
         self, groups: Iterable[tuple[Key, Sequence[Any]]], *, node: str = "", tier: Tier = Tier.DRAM, request: str = "",
         keep_pin: bool = False, ttl_ms: int = 0, priority: int = 0, recompute_cost: int = 0,
-        parents: Sequence[Group | None] | None = None, timeout_ms: int = 0,
+        parents: Sequence[Group | None] | None = None, copies: int = 1, timeout_ms: int = 0,
     ) -> list[PutDone | CallFailed]:  # fmt: skip
         prepare = partial(
             chains.puts, groups, parents, node=node, tier=tier, request=request, keep_pin=keep_pin, ttl_ms=ttl_ms,
-            priority=priority, recompute_cost=recompute_cost, device=self._loop.device,
+            priority=priority, recompute_cost=recompute_cost, copies=copies, device=self._loop.device,
         )  # fmt: skip
         return await self._run_all(await _in_thread(prepare), timeout_ms)
 

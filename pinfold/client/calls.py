@@ -14,7 +14,7 @@ from ..core import commands as c
 from ..core.client.calls import Ask, AskNode, Do, Failed, GetGroup, GotGroup, Op, PutDone, PutGroup, ReadRoute
 from ..core.errors import Refusal
 from ..core.evolve import evolve
-from ..core.ids import NO_COPY, CopyId, GroupId, HoldId, Key, MovePolicy, NodeName, Peer, SessionId, Tier, group_id
+from ..core.ids import COPIES_MAX, NO_COPY, CopyId, GroupId, HoldId, Key, MovePolicy, NodeName, Peer, SessionId, Tier, group_id
 from ..core.requests import NodeStat, NodeStatus
 from .buffers import Target
 from .device import LocalDevice, choose_checksum, payload
@@ -81,10 +81,12 @@ def ask(query: c.Query, kind: type[T]) -> Request[T]:
 def put(
     key: Key, blocks: Sequence[Any], *, node: str = "", tier: Tier = Tier.DRAM, request: str = "", sequence: str = "",
     keep_pin: bool = False, block_ids: Sequence[str] = (), parent: Group | None = None, priority: int = 0,
-    recompute_cost: int = 0, ttl_ms: int = 0, checksum: str = "", device: LocalDevice | None = None,
+    recompute_cost: int = 0, ttl_ms: int = 0, checksum: str = "", copies: int = 1, device: LocalDevice | None = None,
 ) -> Request[PutDone]:  # fmt: skip
     if not isinstance(key, Key):
         raise TypeError(f"a put requires a `pinfold.Key`, got {key!r}")
+    if not 1 <= index(copies) <= COPIES_MAX:
+        raise ValueError(f"copies must be 1 to {COPIES_MAX}, got {copies}")
     group = group_id(key)
     checksum = checksum or choose_checksum(device, group, tier)
     data, sums = payload(device, blocks, key.layout, checksum)
@@ -95,7 +97,7 @@ def put(
         group, key, sizes, tuple(block_ids), request, sequence,
         None if parent is None else id_of(parent), priority, recompute_cost, ttl_ms, checksum,
     )  # fmt: skip
-    return Request(PutGroup(spec, sums, data, NodeName(node), tier, request, keep_pin), _as(PutDone))
+    return Request(PutGroup(spec, sums, data, NodeName(node), tier, request, keep_pin, copies=index(copies)), _as(PutDone))
 
 
 def get(

@@ -91,6 +91,8 @@ SUBJECTS: Final[dict[str, tuple[Metric, ...]]] = {
     "Migration and eviction": (
         _counter("evictions", _D, {"evictions": "room", "evictions_asked": "asked"}, "Groups evicted.", "cause"),
         _counter("moves", _D, {"moves_committed": "done", "moves_aborted": "aborted"}, "Migrations finished.", "outcome"),
+        _counter("balancing", _D, {"hot_replicas": "replicate", "hot_replicas_dropped": "drop", "balance_moves": "move"},
+                 "Copies added, dropped or moved to balance read load.", "action"),
         _counter("moved_bytes", _D, "process.moved_bytes", "Bytes copied by migrations."),
         _times("move", _D, "process.move", "Migration duration, from the decision to the change of owner."),
     ),

@@ -12,7 +12,7 @@ from typing import Final
 
 from attrs import define
 
-from ..core.answers import Holder, NodeLine, StatusReport
+from ..core.answers import Holder, HotChain, NodeLine, StatusReport
 from . import METRICS, Flat
 from .steps import Step, hit_rate, prefix_hit_rate, since, slowest, steps
 
@@ -39,6 +39,7 @@ class Sight:
     """By reason, the most frequent first."""
     trouble: str
     prefix_hit_rate: float | None = None
+    hottest: tuple[HotChain, ...] = ()
 
 
 class Sights:
@@ -69,7 +70,7 @@ class Sights:
         return Sight(
             hit_rate(lately), sum(pace("hits").values()), sum(pace("evictions").values()), pace("moves").get("done", 0),
             sum(pace("moved_bytes").values()), report.nodes, report.holds, report.holders, tuple(gone), slowest(gone),
-            pace("refusals", "read_refusals"), report.trouble, prefix_hit_rate(lately),
+            pace("refusals", "read_refusals"), report.trouble, prefix_hit_rate(lately), report.hottest,
         )  # fmt: skip
 
 

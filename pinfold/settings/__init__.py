@@ -336,7 +336,7 @@ FILLED_IN: Final = frozenset({
 
 ZERO_MEANS_SOMETHING: Final = frozenset({
     "grace_ms", "retry_after_ms", "check_all_every", "seed", "calls_per_s", "failed_spills_max", "low", "local_moves_max",
-    "scrub_ms",
+    "scrub_ms", "balance_mib_per_s",
 })  # fmt: skip
 
 CHOICES: Final[dict[str, Collection[str]]] = {

@@ -38,6 +38,7 @@ from tests.running import in_process, small, until
 
 NAMES = """
 pinfold_answer_seconds
+pinfold_balancing_total action
 pinfold_commit_seconds
 pinfold_copies_rotten_total
 pinfold_dropped_messages_total
@@ -164,6 +165,22 @@ def test_reads_move_their_numbers(cluster: LocalCluster, cache: Connection) -> N
     first, second = [Key("slow", "model", "1", Layout(), name, 1) for name in "ab"]
     cache.put_cache(first, [bytes(4_096)])
     moves(cluster, lambda: refused(lambda: cache.put_cache(second, [b"x"], timeout_ms=500)), "tenant_throttled_total")
+
+
+@pytest.mark.processes
+def test_a_hot_chain_is_replicated_and_listed(capfd, tmp_path):
+    with small("n1", "n2", "n3", node__share="false", directory__balance_mib_per_s="1") as own, connect(own.endpoint) as cache:
+        cli = in_process(capfd, ("--config", str(own.config_file)))
+        (tmp_path / "kv").write_bytes(b"kv")
+        group = bytes.fromhex(cli("put", str(tmp_path / "kv"), "--copies", "2", "--json").data["groups"][0]["group"])
+        assert [copy.role.name for copy in cache.describe(group).copies] == ["AUTHORITATIVE", "REPLICA"]
+
+        def is_spread():
+            return len({cache.get_cache(group).route.node for _ in range(30)}) == 3
+
+        moves(own, lambda: until(is_spread, "all nodes serve the group"), "balancing_total")
+        [chain] = cli("top", "--json", "--looks", "1").data["hottest"]
+        assert (chain["head"], chain["nodes"]) == (group.hex(), ["n1", "n2", "n3"])
 
 
 @pytest.mark.processes

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from pinfold.core.answers import Holder, NodeLine, StatusReport
+from pinfold.core.answers import Holder, HotChain, NodeLine, StatusReport
 from pinfold.core.errors import WorldError
 from pinfold.core.ids import NodeName, Peer, Tier
 from pinfold.core.reports import TierFill
@@ -109,3 +109,14 @@ def test_names_are_shown_as_text():
         assert app.export_screenshot().count(r"job[/v2]\u001b") == 2
 
     on_screen(lambda: sight, check)
+
+
+def test_the_screen_lists_the_hottest_chains():
+    chain = HotChain(bytes(16), "team", "llama[/x]", 8, 20, 2**20, ("n1", "n2"))
+
+    async def check(app, pilot):
+        await pilot.pause()
+        assert rows(app, "hottest") == [["0" * 32, "8", "20", "1MiB", "n1 n2", "team", "llama[/x]"]]
+        assert "llama[/x]" in app.export_screenshot()
+
+    on_screen(lambda: sight_of(StatusReport((NODE,), 2, 7, 13, 0, "s", (), hottest=(chain,))), check)

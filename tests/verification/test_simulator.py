@@ -58,7 +58,7 @@ def test_seeds_of_each_profile_come_to_rest_and_all_its_faults_happen(profile: s
 
 def test_every_fault_is_in_the_storm_and_counts_as_something() -> None:
     assert set(PROFILES["storm"].faults) == set(FAULTS)
-    assert set(SHOWS) == set(FAULTS) | set(PROFILES["devices"].faults) | set(PROFILES["purges"].faults)
+    assert set(SHOWS) == set(FAULTS).union(*(PROFILES[name].faults for name in ("devices", "purges", "hot")))
     assert all(SHOWS.values())
     assert len(set(PROFILES["storm"].promises)) >= 25
     for name, profile in PROFILES.items():

@@ -1,0 +1,54 @@
+"""The last phase of a put with `copies` above 1: request replicas until the directory confirms that enough are readable."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from .. import answers as a
+from ..commands import Replicate
+from ..evolve import evolve
+from ..ids import NodeName
+from .calls import Done, PutGroup
+from .numbers import submit
+from .session import goes_on
+from .state import CallRecord
+from .steps import REPLICATING_MAX, await_end, finish, give_up, let_go, refusal_of, sleep
+from .wire import News, Turn
+
+TEMPORARY: Final = frozenset({"NoSpace", "MoveInProgress"})
+
+
+def start(turn: Turn, record: CallRecord, stored: Done) -> None:
+    """The first copy is readable. A failure from here on leaves it in the cache, and releases the caller's pin."""
+    turn.update(let_go(turn, record), step="await copies", stored=stored, hold=stored.value.hold, unsure=True, waits=0)
+    turn.state.replicating[record.call] = None
+    if len(turn.state.replicating) <= REPLICATING_MAX:
+        request(turn, record)
+
+
+def request(turn: Turn, record: CallRecord) -> None:
+    op = record.op
+    assert isinstance(op, PutGroup)
+    turn.update(record, step="replicate", sleep_until=0)
+    submit(turn, record.call, "replicate", Replicate(op.spec.group, NodeName(""), copies=op.copies))
+
+
+def hear(turn: Turn, record: CallRecord, stored: Done, news: News) -> None:
+    answer = news.answer
+    if news.slot == "admitted":
+        if record.step == "await copies":
+            request(turn, record)
+    elif isinstance(answer, a.ReplicaAccepted) and answer.enough:
+        finish(turn, turn.update(record, hold=None), stored)
+    elif isinstance(answer, a.ReplicaAccepted):
+        await_end(turn, record, "readable", answer.group, answer.copy)
+    elif isinstance(answer, a.Awaited):
+        (sleep if answer.outcome == "gone" else request)(turn, record)
+    else:
+        refusal = refusal_of(answer)
+        why = "the directory must be upgraded first" if refusal.reason == "AlreadyThere" else refusal.detail
+        told = evolve(refusal, detail=f"the group was stored, but not all its copies: {why}")
+        if refusal.reason in TEMPORARY or (goes_on(refusal) and record.hold is None):
+            sleep(turn, record, refusal.retry_after_ms, told)
+        else:
+            give_up(turn, record, told)

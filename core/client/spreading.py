@@ -1,0 +1,54 @@
+"""Spreads reads over a group's copies, and refreshes busy routes in the background to learn of new replicas."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from ..answers import Route
+from ..chance import below
+from ..commands import Locate
+from ..evolve import evolve
+from . import wire
+from .state import BACKGROUND, CachedRoute
+from .wire import DIRECTORY, Turn
+
+REFRESH_READS, REFRESH_MS, REFRESH_GROUPS = 8, 1_000, 128
+"""A route is refreshed after this many reads. A connection sends one lookup per interval, of at most this many groups."""
+SUSPECT_MS: Final = 10_000
+"""How long other copies are preferred after a node has failed to respond."""
+
+
+def choose(turn: Turn, route: Route) -> Route:
+    """The route to a random copy, with the others as its `replicas`."""
+    state, since = turn.state, turn.now - SUSPECT_MS
+    copies = ((route.copy, route.node, route.address, route.tier), *route.replicas)
+    healthy = [one for one in copies if one[2] not in state.breakers or state.breakers[one[2]].failed_at_ms < since] or copies
+    state.random, at = below(state.random, len(healthy))
+    return next_copy(evolve(route, replicas=(healthy[at], *[one for one in copies if one is not healthy[at]])))
+
+
+def next_copy(route: Route) -> Route:
+    """The route to the first of `replicas`, without the present copy."""
+    copy, node, address, tier = route.replicas[0]
+    return evolve(route, copy=copy, node=node, address=address, tier=tier, replicas=route.replicas[1:])
+
+
+def discard(turn: Turn, failed: Route) -> None:
+    """Remove a copy from the cached route, if that has others."""
+    cached = turn.state.routes.get(failed.group)
+    if cached is not None and cached.route.replicas:
+        route = evolve(cached.route, replicas=tuple([one for one in cached.route.replicas if one[0] != failed.copy]))
+        turn.state.routes[failed.group] = evolve(cached, route=next_copy(route) if route.copy == failed.copy else route)
+
+
+def note_read(turn: Turn, cached: CachedRoute) -> None:
+    """Count a read of a cached route. No read waits for the refresh, and a lost one is not repeated."""
+    state, config, reads = turn.state, turn.config, cached.reads + 1
+    if reads >= REFRESH_READS and len(state.refreshing) < min(REFRESH_GROUPS, config.locate_max) and cached.near == config.near:
+        state.refreshing[cached.route.group], reads = None, 0
+        state.refresh_at = state.refresh_at or turn.now + REFRESH_MS
+    state.routes[cached.route.group] = CachedRoute(cached.route, cached.near, cached.term, cached.revision, reads)
+    if 0 < state.refresh_at <= turn.now and not wire.held_until(turn, DIRECTORY):
+        lookup = Locate(config.client, turn.token(), tuple(state.refreshing), prefix=False, touch=False, near=config.near)
+        state.refreshing, state.refresh_at = {}, 0
+        wire.ask(turn, BACKGROUND, "refresh", DIRECTORY, lookup)

@@ -1,0 +1,45 @@
+"""`Replicate` with a number of copies: the directory's part of a put with synchronous copies."""
+
+from __future__ import annotations
+
+from ..answers import ItemAnswer, ReplicaAccepted
+from ..commands import Replicate
+from ..errors import Refusal
+from ..ids import FREEING, INCOMING
+from . import capacity, health, moving, placement, ranking
+from .rows import is_readable
+from .turn import Turn
+
+
+def replicate(turn: Turn, body: Replicate) -> ItemAnswer | Refusal:
+    """Confirm that the group has `copies` readable copies, or name the next one to wait for."""
+    state, group = turn.state, turn.group(body.group) if body.copies else None
+    copies = () if group is None else state.copies[group.id]
+    readable = [copy for copy in copies if is_readable(copy)]
+    if group is None or not readable:
+        return moving.replicate(turn, body)
+    if len(readable) >= body.copies:
+        state.hot.pop(group.id, None)  # the caller relies on the automatic replicas now
+        return ReplicaAccepted(group.id, readable[-1].id, turn.next_revision(), enough=True)
+    for copy in copies:
+        if copy.role is INCOMING:
+            return ReplicaAccepted(group.id, copy.id, turn.next_revision())
+    slots, parent = group.spec.slots, group.spec.parent
+    avoid = (*[copy.node for copy in readable], *health.cut_off_from(state, readable[0].node))
+    available = len(readable) + len([name for name in capacity.everywhere(turn, slots, placement.NONE) if name not in avoid])
+    if available < body.copies:
+        why = f"only {available} nodes can hold a copy: ask for fewer copies, or see `pinfold status`"
+        return Refusal("NodeNotReady", why, check="enough_nodes")
+    avoid += tuple([copy.node for copy in copies if copy.role is not FREEING])
+    hosts = [state.nodes[copy.node].host for copy in readable if not copy.store]
+    same_host = tuple([node.name for node in state.nodes.values() if node.host in hosts])
+    home = next((copy.node for copy in state.copies.get(parent or group.id, ()) if copy.node not in avoid), placement.NONE)
+    target = body.target or placement.choose(turn, slots, home=home, avoid=avoid + same_host, evicting=True)
+    target = target or placement.choose(turn, slots, home=home, avoid=avoid, evicting=True)
+    if not target:
+        return Refusal("NoSpace", "held groups fill the other nodes", check="has_room", retry_after_ms=turn.config.retry_after_ms)
+    waiting = state.pressure.get((target,), 0)
+    answer = moving.replicate(turn, Replicate(group.id, target, body.deadline_ms))
+    if isinstance(answer, Refusal) and not capacity.has_room(turn, target, slots):  # the next tick evicts for the whole batch
+        return capacity.wanted(turn, answer, min(waiting + slots, ranking.evictable(turn, target)), (target,))
+    return answer

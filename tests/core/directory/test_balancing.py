@@ -1,0 +1,159 @@
+"""Hot chains, balancing and synchronous copies, on the real state machines in virtual time."""
+
+from collections import Counter
+
+import pytest
+
+from pinfold.client import calls
+from pinfold.core import commands as c
+from pinfold.core.client.calls import Ask, Do, Done, GetGroup
+from pinfold.core.client.routes import is_news
+from pinfold.core.directory import heat, invariants
+from pinfold.core.directory.turn import Turn
+from pinfold.core.ids import group_id
+from pinfold.core.requests import HaveRead
+from pinfold.job.usefulness import ENGINE, EngineCluster, keys_of
+
+NODES = ("n1", "n2", "n3", "n4")
+HOT = range(6)
+
+
+def ids(chain):
+    return tuple(map(group_id, keys_of(chain)))
+
+
+def full_cluster(chain=HOT, size=60, **settings):
+    cluster = EngineCluster(dict.fromkeys(NODES, size), **settings)
+    for number in range(size // 2):
+        cluster.serve([(number, at) for at in range(10)])
+    assert cluster.state.counters["evictions"]
+    cluster.serve(chain, node="n1")
+    return cluster
+
+
+def read(cluster, chain, seconds, per_s=10, **options):
+    """Returns the reads that each node served."""
+    served = Counter()
+    for _ in range(seconds * per_s):
+        served.update(cluster.call(ENGINE, GetGroup(group, request="r", **options)).value.route.node for group in ids(chain))
+        cluster.advance(1_000 // per_s)
+    return served
+
+
+@pytest.fixture
+def heated():
+    cluster = full_cluster(balance_mib_per_s=4)
+    read(cluster, HOT, 4)
+    assert cluster.nodes_of(HOT) == [set(NODES)] * len(HOT)
+    return cluster
+
+
+@pytest.mark.parametrize("keep_pin", [False, True])
+def test_a_hot_chain_is_served_by_all_nodes(keep_pin):
+    cluster = full_cluster()
+    read(cluster, HOT, 5, 50)
+    served = read(cluster, HOT, 1, 50, keep_pin=keep_pin)
+    assert max(served.values()) <= 0.4 * served.total()
+    invariants.check_all(cluster.state, cluster.config.directory)
+
+
+@pytest.mark.parametrize("settings", [{}, {"balance_mib_per_s": 0}])
+def test_light_load_or_the_setting_leaves_a_chain_alone(settings):
+    cluster = full_cluster(**settings)
+    assert set(read(cluster, HOT, 6)) == {"n1"}
+
+
+def test_shared_memory_reads_are_listed_but_cause_no_load():
+    cluster = full_cluster()
+    for _ in range(20):
+        cluster.tell("node/n1", HaveRead(ENGINE, tuple((cluster.state.copies[group][0].id, 500) for group in ids(HOT))))
+        cluster.advance(500)
+    [chain] = cluster.call(ENGINE, Ask(c.Status("", ""))).value.hottest
+    assert (chain.head, chain.groups, chain.nodes) == (ids(HOT)[0], len(HOT), ("n1",))
+    assert 900 < chain.reads_per_s <= 1_000
+
+
+def test_a_tenant_sees_only_its_own_hot_chains(heated):
+    turns = [Turn(heated.state, heated.config.directory, 0, tenant=tenant) for tenant in ("tenant", "other")]
+    assert [len(heat.hottest(turn)) for turn in turns] == [1, 0]
+
+
+def test_replicas_stay_within_the_budget():
+    cluster = full_cluster(range(20), balance_mib_per_s=4)
+    read(cluster, range(20), 10, 4)
+    assert sum(map(len, cluster.nodes_of(range(20)))) - 20 == sum(node.capacity for node in cluster.state.nodes.values()) // 10
+
+
+@pytest.mark.parametrize("restart", [False, True])
+def test_only_automatic_replicas_are_dropped_when_cool(restart):
+    cluster = full_cluster(balance_mib_per_s=4)
+    cluster.call(ENGINE, Do(c.Replicate(ids(HOT)[0], "n2")))
+    read(cluster, HOT, 25, 5)
+    assert cluster.state.counters["hot_replicas"] == 17
+    assert "hot_replicas_dropped" not in cluster.state.counters
+    if restart:
+        cluster.crash_directory()
+        cluster.start_directory()
+    cluster.advance(35_000)
+    assert cluster.nodes_of(HOT) == [{"n1", "n2"}] + [{"n1"}] * 5
+    assert not cluster.state.hot
+    assert not cluster.state.heat
+    cluster.crash_directory()
+    assert set(read(cluster, HOT, 1)) == {"n1", "n2"}, "a stale route falls back to its other copies"
+
+
+def test_replicas_stand_in_for_a_lost_owner(heated):
+    heated.crash_node("n1")
+    assert "n1" not in read(heated, HOT, 1)
+    heated.advance(35_000)
+    assert heated.usable(HOT) == len(HOT)
+
+
+def test_near_and_shared_memory_readers_keep_their_node(heated):
+    assert set(read(heated, HOT, 2, near="n3")) == {"n3"}
+    group = ids(HOT)[0]
+    assert all(is_news(heated.members[ENGINE].machine.state, group, copy.id) for copy in heated.state.copies[group])
+
+
+def test_an_overloaded_node_sheds_whole_unpinned_chains():
+    cluster = full_cluster(size=100, balance_mib_per_s=8)
+    chains = [[f"{name}/{at}" for at in range(3)] for name in range(16)]
+    for chain in chains:
+        cluster.serve(chain, node="n1")
+    for chain in chains[::8]:
+        cluster.call(ENGINE, Do(c.Pin(ids(chain)[1])))
+    chunks = [chunk for chain in chains for chunk in chain]
+    read(cluster, chunks, 15, 2)
+    moves, served = cluster.state.counters["balance_moves"], read(cluster, chunks, 8, 2)
+    assert max(served.values()) <= 0.4 * served.total()
+    assert cluster.state.counters["balance_moves"] == moves
+    assert all(len(set.union(*cluster.nodes_of(chain))) == 1 for chain in chains)
+    assert cluster.nodes_of(chains[0] + chains[8]) == [{"n1"}] * 6
+
+
+@pytest.mark.parametrize("copies", [2, 4])
+def test_a_put_returns_with_its_copies_readable(copies):
+    cluster = full_cluster()
+    cluster.serve(range(10, 50), copies=copies)
+    assert not cluster.failed_stores
+    assert cluster.state.counters["refused_NoSpace"] <= 2 * 40 * (copies - 1), "space is freed for a batch at once"
+    assert list(map(len, cluster.nodes_of(range(10, 50)))) == [copies] * 40
+
+
+def test_a_put_keeps_the_automatic_replicas_that_it_counted(heated):
+    assert not heated.call(ENGINE, calls.put(keys_of(HOT)[0], [b"x"], copies=4).op).value.created
+    heated.advance(35_000)
+    assert heated.nodes_of(HOT)[:2] == [set(NODES), {"n1"}]
+
+
+def test_too_few_nodes_fail_at_once_and_release_the_pin():
+    cluster, [key] = EngineCluster({"n1": 20, "n2": 20}), keys_of("a")
+    failed = cluster.call(ENGINE, calls.put(key, [b"x"], copies=3, keep_pin=True).op)
+    assert (failed.refusal.check, failed.definite) == ("enough_nodes", False)
+    cluster.advance(100)
+    assert (cluster.usable("a"), cluster.state.pinned) == (1, {})
+    assert isinstance(cluster.call(ENGINE, calls.put(key, [b"x"], copies=2, keep_pin=True).op), Done)
+    cluster.advance(100)
+    assert len(cluster.state.pinned) == 1
+    with pytest.raises(ValueError, match="copies must be 1 to 8"):
+        calls.put(key, [b"x"], copies=0)
