@@ -15,6 +15,7 @@ replay_rate     a trace on a cluster, against an earlier commit (not with --quic
 usable_hits     usable prefix hits of a full cache; only where it is named
 cells           directory CPU of two cells against one, and a capacity model (only if named)
 tenants         read latency next to a bulk writer, with and without limits (only if named)
+hot_chain       the share of a hot chain's reads that each node serves (only if named)
 hit_rate        hit rate by group size and capacity (only if named)
 
 Data goes into the temporary folder; set TMPDIR to use another disk.

@@ -17,6 +17,16 @@ from .reports import Symptom, TierFill
 
 
 @define
+class Replica:
+    """Another readable copy of a route's group."""
+
+    copy: CopyId
+    node: NodeName
+    address: Peer
+    tier: Tier
+
+
+@define
 class Route:
     """The location of a readable copy. If it is stale, `node` responds `StaleCopy`. An empty `address` means a shared store."""
 
@@ -30,7 +40,7 @@ class Route:
     blocks: int
     size_bytes: int
     moving: bool = False
-    replicas: tuple[tuple[CopyId, NodeName, Peer, Tier], ...] = added(())
+    replicas: tuple[Replica, ...] = added(())
     """Other copies that can serve the read."""
 
     @property

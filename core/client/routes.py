@@ -66,7 +66,7 @@ def is_news(state: ClientState, group: GroupId, copy: CopyId) -> bool:
 
 
 def _is_replica(route: a.Route, copy: CopyId) -> bool:
-    return any(one[0] == copy for one in route.replicas)
+    return any(one.copy == copy for one in route.replicas)
 
 
 def learn(turn: Turn, body: c.Body, answer: a.ItemAnswer, term: int) -> None:

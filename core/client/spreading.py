@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from ..answers import Route
+from ..answers import Replica, Route
 from ..chance import below
 from ..commands import Locate
 from ..evolve import evolve
@@ -21,23 +21,24 @@ SUSPECT_MS: Final = 10_000
 def choose(turn: Turn, route: Route) -> Route:
     """The route to a random copy, with the others as its `replicas`."""
     state, since = turn.state, turn.now - SUSPECT_MS
-    copies = ((route.copy, route.node, route.address, route.tier), *route.replicas)
-    healthy = [one for one in copies if one[2] not in state.breakers or state.breakers[one[2]].failed_at_ms < since] or copies
+    copies = (Replica(route.copy, route.node, route.address, route.tier), *route.replicas)
+    suspects = [peer for peer, breaker in state.breakers.items() if breaker.failed_at_ms >= since]
+    healthy = [one for one in copies if one.address not in suspects] or copies
     state.random, at = below(state.random, len(healthy))
     return next_copy(evolve(route, replicas=(healthy[at], *[one for one in copies if one is not healthy[at]])))
 
 
 def next_copy(route: Route) -> Route:
     """The route to the first of `replicas`, without the present copy."""
-    copy, node, address, tier = route.replicas[0]
-    return evolve(route, copy=copy, node=node, address=address, tier=tier, replicas=route.replicas[1:])
+    first = route.replicas[0]
+    return evolve(route, copy=first.copy, node=first.node, address=first.address, tier=first.tier, replicas=route.replicas[1:])
 
 
 def discard(turn: Turn, failed: Route) -> None:
     """Remove a copy from the cached route, if that has others."""
     cached = turn.state.routes.get(failed.group)
     if cached is not None and cached.route.replicas:
-        route = evolve(cached.route, replicas=tuple([one for one in cached.route.replicas if one[0] != failed.copy]))
+        route = evolve(cached.route, replicas=tuple([one for one in cached.route.replicas if one.copy != failed.copy]))
         turn.state.routes[failed.group] = evolve(cached, route=next_copy(route) if route.copy == failed.copy else route)
 
 

@@ -12,8 +12,9 @@ from typing import Final
 from ..commands import DropReplica, Replicate
 from ..errors import Refusal
 from ..ids import AUTHORITATIVE, COPIES_MAX, INCOMING, LOCAL, REPLICA, Cause, GroupId, NodeName, Tier
-from . import capacity, eviction, health, heat, moving, placement
+from . import capacity, eviction, health, heat, moving, placement, quotas
 from .heat import SERVED
+from .indexes import add
 from .rows import is_readable
 from .state import Copy, DirectoryState, Hot
 from .turn import Turn
@@ -23,7 +24,7 @@ AUTOMATIC: Final = 1
 GROUPS_MAX: Final = 4_096
 """Groups that may have automatic replicas."""
 BUDGET_SHARE: Final = 10
-"""Automatic replicas take at most the nodes' capacity divided by this."""
+"""Automatic replicas take at most the nodes' capacity, and a tenant's quota, divided by this."""
 PARALLEL: Final = 8
 ROUND, COOLING = 2, 15
 """In repair intervals: the time between rounds, and how long a group must be cool to lose its replicas."""
@@ -77,13 +78,20 @@ def _plan(turn: Turn) -> None:
     state.balanced_at[source] = turn.now
     cut_off, share = health.cut_off_from(state, source), max(mean // 2, busy // 4)
     others = [name for name in loads if name != source and name not in cut_off and capacity.usable(turn, name)]
-    budget = sum([node.capacity for node in nodes]) // BUDGET_SHARE - sum([hot.slots for hot in state.hot.values()])
+    spent: dict[str, int] = {}
+    for group in [group for group in state.hot if group in state.groups]:
+        add(spent, state.groups[group].spec.key.tenant, state.hot[group].slots)
+    total = sum([node.capacity for node in nodes])
     for chain in heat.chains(state, state.heat[source].rates, SERVED)[: turn.config.housekeeping_items]:
         if 4 * loads[source] <= 5 * mean:
             return
         load, targets = heat.load_of(state, chain), sorted(others, key=loads.__getitem__)
         if load > share or not all(_is_movable(state, group, source) for group in chain):
-            budget = _plan_replicas(turn, chain, min(COPIES_MAX, -(-load // share)), targets, loads, budget)
+            tenant = state.groups[next(iter(chain))].spec.key.tenant
+            quota = quotas.quota_of(turn.config, tenant, state.tenants) or total
+            budget = min(total // BUDGET_SHARE - sum(spent.values()), quota // BUDGET_SHARE - spent.get(tenant, 0))
+            left = _plan_replicas(turn, chain, min(COPIES_MAX, -(-load // share)), targets, loads, budget)
+            add(spent, tenant, budget - left)
         elif targets and loads[targets[0]] + 2 * load <= loads[source]:
             state.balancing.update({(group, targets[0]): MOVE for group in chain})
             loads[source], loads[targets[0]] = loads[source] - load, loads[targets[0]] + load
@@ -145,6 +153,9 @@ def _start(turn: Turn, group: GroupId, target: NodeName, task: int) -> bool:
     eviction.free_for(turn, target, slots)
     if not capacity.has_room(turn, target, slots) or (task == MOVE and state.copies[group][0].id in state.pinned):
         return False
+    tenant = state.groups[group].spec.key.tenant
+    if task == REPLICATE and quotas.exceeds(state, turn.config, tenant, slots, 1):
+        eviction.free_quota(turn, tenant, slots)
     record = state.groups[group]
     if task == MOVE:
         if record.state is LOCAL and moving.begin(turn, record, target, cause=Cause.BALANCE) is None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from ..answers import ItemAnswer, Pinned, PrefixPinned, Referred, Route
+from ..answers import ItemAnswer, Pinned, PrefixPinned, Referred, Replica, Route
 from ..chance import splitmix64
 from ..commands import Pin, PinPrefix, Ref
 from ..errors import Refusal
@@ -35,7 +35,7 @@ def route(turn: Turn, group: Group, copy: Copy) -> Route:
         if other.id != copy.id and is_readable(other) and not other.store:
             tier = state.hints.get(other.id, other.tier)
             if tier <= Tier.DRAM or heat.rate(state, group.id) >= heat.ONCE_A_SECOND:  # a lookup prefetches only `copy`
-                found.replicas += ((other.id, other.node, state.nodes[other.node].address, tier),)
+                found.replicas += (Replica(other.id, other.node, state.nodes[other.node].address, tier),)
     return found
 
 

@@ -11,7 +11,7 @@ import attrs
 from ...core.evolve import evolve
 from ...core.ids import NO_COPY, CopyId, HoldId, in_cell
 
-NODES: Final = frozenset({"node", "target", "near"})
+NODES: Final = frozenset({"node", "nodes", "target", "near"})
 OPAQUE: Final = frozenset({"data", "spec", "checksums", "blocks", "counters", "missing"})
 """Large fields that contain no ID or node name."""
 

@@ -44,6 +44,7 @@ def status(cells: Mapping[str, a.StatusReport | None]) -> FleetStatus:
     totals["trouble"] = "; ".join(f"cell {name}: {trouble}" for name, trouble in troubles.items() if trouble)
     totals["counters"], totals["clock_ms"] = tuple(sorted(counters.items())), max(one.clock_ms for one in reports.values())
     totals["holders"] = tuple(sorted(totals["holders"], key=lambda holder: -holder.oldest_ms))
+    totals["hottest"] = tuple(sorted(totals["hottest"], key=lambda chain: -chain.bytes_per_s)[:10])
     return FleetStatus(**totals, cells=cells)
 
 

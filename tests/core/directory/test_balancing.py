@@ -84,6 +84,12 @@ def test_replicas_stay_within_the_budget():
     assert sum(map(len, cluster.nodes_of(range(20)))) - 20 == sum(node.capacity for node in cluster.state.nodes.values()) // 10
 
 
+def test_a_full_tenant_spends_a_tenth_of_its_quota_on_replicas():
+    cluster = full_cluster(balance_mib_per_s=4, quotas=(("tenant", 60),))
+    read(cluster, HOT, 8)
+    assert list(map(len, cluster.nodes_of(HOT))) == [2] * len(HOT)
+
+
 @pytest.mark.parametrize("restart", [False, True])
 def test_only_automatic_replicas_are_dropped_when_cool(restart):
     cluster = full_cluster(balance_mib_per_s=4)
