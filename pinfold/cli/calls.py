@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import select
 import signal
@@ -13,6 +14,7 @@ from typing import Any, Final, Self
 
 from ..client import open_loop, zmq_wire
 from ..client.cells.loop import CellLoop
+from ..client.cells.routing import LOG
 from ..client.loop import CallFailed
 from ..core.client import Client, calls
 from ..core.errors import Refusal
@@ -49,6 +51,8 @@ class Caller:
         own = given.config.settings.client
         if given.config.origins["client.cell_wait"] == "default":  # a command prefers a complete result to a fast one
             own = evolve(own, cell_wait_ms=min(CELL_WAIT_MS, self.config.timeout_ms))
+        if given.as_json and not LOG.handlers:  # stderr carries only JSON then
+            LOG.addHandler(logging.NullHandler())
         try:
             self._loop = open_loop(self.config, own, lambda name: zmq_wire(name, key, own.links_max))
         except ValueError as error:

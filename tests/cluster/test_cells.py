@@ -109,7 +109,7 @@ def test_calls_follow_a_group_to_its_cell(one, two):
             call()
 
 
-def test_listing_eviction_and_purge_cover_all_cells(one, two):
+def test_listing_eviction_and_purge_cover_all_cells(fleet, one, two):
     some = keys(9, "purged")
     put(one, some[:6]), put(two, some[3:])
     pages = [one.list_groups(tenant="purged", limit=2)]
@@ -123,6 +123,8 @@ def test_listing_eviction_and_purge_cover_all_cells(one, two):
     with pytest.raises(pinfold.CallFailed, match="Pinned; cell c2"):
         one.evict_cache(some[4])
     purge = one.purge("purged").purge
+    with pinfold.connect(fleet.cells["c1"].endpoint) as alone:
+        assert alone.await_purged(purge).outcome == "purged"
     assert one.run(Ask(c.Await("", "", "purged", node=purge, timeout_ms=300))).value.outcome == "timeout"
     two.unpin_cache(hold)
     assert one.await_purged(purge).outcome == "purged"

@@ -57,8 +57,8 @@ def plan(router: Router, op: Any) -> Plan[Outcome]:
         return _release(router, op, body.request)
     if isinstance(body, c.Status | AskNode):
         return _ask_node(router, op) if isinstance(op, AskNode) else _status(router)
-    if getattr(items[0], "group", b"") and getattr(body, "want", "") != "gone":
-        return _follow(router, op, body, items[0].group)
+    if (group := getattr(items[0], "group", None)) and getattr(body, "want", "") != "gone":
+        return _follow(router, op, body, group)
     return _everywhere(router, op, body)
 
 
@@ -176,7 +176,7 @@ def _responding(router: Router, needed: Iterable[Cell | None] = ()) -> Plan[list
     return [cell for cell in cells if cell in sure or isinstance(probed.get(cell), dict)] or cells
 
 
-def _evict(router: Router, op: Do, items: Sequence[c.Evict]) -> Plan[Outcome]:
+def _evict(router: Router, op: Any, items: Sequence[c.Evict]) -> Plan[Outcome]:
     """An epoch has a meaning in one cell only, so a conditional eviction follows the group."""
     if any(item.expected_epoch for item in items):
         alone = isinstance(op.body, c.Evict)
@@ -235,7 +235,7 @@ def _everywhere(router: Router, op: Any, body: Any) -> Plan[Outcome]:
     if (isinstance(body, c.Drain) or want == "drained") and len(cells) > 1:
         return failure("BadRequest", f"name the node with its cell, such as {cells[0].name}/{body.node}")
     if want == "gone":
-        cells = yield from _responding(router, [router.first(body.group)])
+        cells = yield from _responding(router, [router.first(op.query.group)])
     outcomes = yield dict.fromkeys(cells, op)
     values = {cell.name: one.value for cell, one in outcomes.items() if isinstance(one, Done)}
     for one in outcomes.values():

@@ -104,7 +104,7 @@ def dispatch(router: Router, calls: Iterable[Call], least_ms: int, *, closing: b
                 batches.setdefault((cell, timeout_ms), []).append((call, labels.strip(op, cell.name, router.home)[0]))
     for cell, shared in probes.items():
         for groups, listeners in shared:
-            probe(cell, groups, router.options.cell_wait_ms, listeners)
+            probe(cell, groups, router.options.cell_wait_ms * (1 + len(groups) // 1_024), listeners)
     for (cell, timeout_ms), batch in batches.items():
         for (call, _), answer in zip(batch, _submit(cell, [op for _, op in batch], timeout_ms, closing), strict=True):
             call.sent.append(answer)
