@@ -14,7 +14,7 @@ import pytest
 import pinfold
 from pinfold.client.cells.routing import owner_of
 from pinfold.core import commands as c
-from pinfold.core.client.calls import Ask
+from pinfold.core.client.calls import Ask, Do
 from pinfold.core.ids import group_id
 from pinfold.engines.chunks import Chunks
 from pinfold.processes.cells import LocalCells
@@ -144,6 +144,12 @@ def test_clients_agree_on_the_owner_without_searching(fleet, routing, by):
     with connect(fleet.endpoint, **options) as reader:
         assert reader.get_cache(group_id(some[0])).route.cell == owners[some[0]]
         assert reader.find_prefix(list(map(group_id, some))) == len(some)
+
+
+def test_tenant_limits_are_set_in_every_cell(one):
+    limits = one.run(Do(c.SetLimits("limited", requests_per_s=100))).value.limits
+    status = one.status()
+    assert [report.limits for report in (status, *status.cells.values())] == [(limits,)] * 3
 
 
 def test_consistent_routing_moves_only_the_new_cells_share():

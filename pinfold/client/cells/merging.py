@@ -45,6 +45,7 @@ def status(cells: Mapping[str, a.StatusReport | None]) -> FleetStatus:
     totals["counters"], totals["clock_ms"] = tuple(sorted(counters.items())), max(one.clock_ms for one in reports.values())
     totals["holders"] = tuple(sorted(totals["holders"], key=lambda holder: -holder.oldest_ms))
     totals["hottest"] = tuple(sorted(totals["hottest"], key=lambda chain: -chain.bytes_per_s)[:10])
+    totals["limits"] = tuple(one for at, one in enumerate(totals["limits"]) if one not in totals["limits"][:at])
     return FleetStatus(**totals, cells=cells)
 
 

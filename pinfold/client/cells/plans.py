@@ -176,7 +176,7 @@ def _responding(router: Router, needed: Iterable[Cell | None] = ()) -> Plan[list
     return [cell for cell in cells if cell in sure or isinstance(probed.get(cell), dict)] or cells
 
 
-def _evict(router: Router, op: Any, items: Sequence[c.Evict]) -> Plan[Outcome]:
+def _evict(router: Router, op: Any, items: Sequence[Any]) -> Plan[Outcome]:
     """An epoch has a meaning in one cell only, so a conditional eviction follows the group."""
     if any(item.expected_epoch for item in items):
         alone = isinstance(op.body, c.Evict)
@@ -192,7 +192,7 @@ def _evict(router: Router, op: Any, items: Sequence[c.Evict]) -> Plan[Outcome]:
     return Done(a.BatchAnswer(tuple(map(merging.eviction, zip(*(one.value.items for one in outcomes), strict=True))), 0))
 
 
-def _release(router: Router, op: Do, request: str) -> Plan[Outcome]:
+def _release(router: Router, op: Any, request: str) -> Plan[Outcome]:
     """A release that times out continues in the background, so the caller need not wait for a silent cell."""
     steps: dict[Cell, Any] = {}
     for cell in router.cells.values():
