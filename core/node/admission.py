@@ -36,9 +36,8 @@ def admit(turn: Turn) -> None:
         waiting = next(iter(state.waiting.values()))
         body = waiting.order
         if waiting.demand and not turn.fits(body.spec, body.tier):
-            if tiers.is_draining(state, body.tier):
-                return  # the end of the step starts further demotions
-            tiers.demote(turn)
+            if not tiers.is_draining(state, body.tier):  # otherwise the end of the step starts further demotions
+                tiers.demote(turn)
             if tiers.is_draining(state, body.tier):
                 return
         tier = next((tier for tier in (body.tier, *state.slots) if turn.fits(body.spec, tier)), None)
