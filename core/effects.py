@@ -115,6 +115,8 @@ class ListStore:
     sought: tuple[CopyId, ...] = ()
     fence: tuple[int, int] | None = None
     """A shard and term. Before the listing, that shard's releases of earlier terms must have finished or been disabled."""
+    page: int = 0
+    """The page to list, from 1. A store may always return the whole listing instead, and must for 0."""
 
 
 Transfer = StoreBlocks | VerifyInstance | LoadBlocks | CloneInstance | ReleaseInstance | ListStore

@@ -74,6 +74,9 @@ class StoreListed:
     objects: tuple[CopyId, ...]
     found: tuple[reports.InventoryEntry, ...] = ()
     """The intact objects among those in `sought`."""
+    page: int = 0
+    more: bool = False
+    """As in `StoreScanned`."""
 
 
 @define

@@ -75,6 +75,8 @@ class Scan:
     sought: tuple[CopyId, ...] = ()
     adopting: bool = added(False)
     """The directory may adopt what is listed, so first fence off the `FreeObject` orders of earlier terms."""
+    page: int = added(0)
+    """1 starts a paged listing; the following orders repeat a page or request the next. 0 requests all objects."""
 
 
 @define

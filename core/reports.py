@@ -194,7 +194,7 @@ class TierChanged:
 
 @define
 class StoreScanned:
-    """All objects of a store, as seen by its steward after order `(term, number)` (the scan order). `objects` are copy ids."""
+    """The objects of a store, as seen by its steward after order `(term, number)` (the scan order). `objects` are copy ids."""
 
     store: NodeName
     term: int
@@ -205,6 +205,10 @@ class StoreScanned:
     part: int = 0
     parts: int = 1
     """Number of reports that the scan is split into, to bound message size."""
+    page: int = added(0)
+    """The page that `objects` covers: the requested one, 1 if the steward had to start again, or 0 for the whole store."""
+    more: bool = added(False)
+    """Further pages follow."""
 
 
 Lasting = Sealed | CopyDone | CopyFailed | Freed | CopyLost

@@ -61,8 +61,9 @@ def take_part(turn: Turn, place: NodeName, entries: Iterable[InventoryEntry]) ->
 
 
 def take(
-    turn: Turn, place: NodeName, unknown: Iterable[InventoryEntry], *, store: bool = False, current: bool = True
-) -> tuple[list[CopyId], list[CopyId]]:
+    turn: Turn, place: NodeName, unknown: Iterable[InventoryEntry], *, store: bool = False, current: bool = True,
+    more: bool = False,
+) -> tuple[list[CopyId], list[CopyId]]:  # fmt: skip
     """Adopt those of an awaited place's unknown copies that have told what they are. Returns those to be freed, and those to be
     asked. `current`: the place had taken all orders when it said this; else what it has may have been freed since."""
     state = turn.state
@@ -82,7 +83,7 @@ def take(
             ask.append(entry.copy)
         elif not _adopt(turn, place, store, entry):
             free.append(entry.copy)
-    if current and not ask and not unread:
+    if current and not ask and not unread and not more:
         state.restored[place] = last
         turn.persist.append((effects.RESTORED, place, last))
     return free, ask
@@ -98,7 +99,7 @@ def take_objects(
         for copy in unknown
         if copy not in found
     ]
-    return take(turn, fact.store, [*(found[copy] for copy in unknown if copy in found), *silent], store=True)
+    return take(turn, fact.store, [*(found[copy] for copy in unknown if copy in found), *silent], store=True, more=fact.more)
 
 
 def _adopt(turn: Turn, place: NodeName, store: bool, entry: InventoryEntry) -> bool:

@@ -326,8 +326,12 @@ def order_freeing(turn: Turn, copy: Copy) -> None:
 
 def order_scan(turn: Turn, store: NodeName, steward: NodeName, due: int, sought: tuple[CopyId, ...] = ()) -> None:
     """Order a list of a store's objects. `due`: when the next one is."""
-    number = turn.order(steward, orders.Scan(store, sought, is_awaited(turn.state, store)), NO_COPY)
-    turn.state.scans[store] = ScanNote(steward, number, turn.revision, due, sought)
+    last = turn.state.scans.get(store)
+    # After an unanswered order, the steward's position is unknown.
+    listing = last.listing if last and not last.node and last.listing and last.listing.steward == steward else None
+    page = listing.page if listing else 1
+    number = turn.order(steward, orders.Scan(store, sought, is_awaited(turn.state, store), page), NO_COPY)
+    turn.state.scans[store] = ScanNote(steward, number, turn.revision, due, sought, listing=listing)
 
 
 def steward_of(state: DirectoryState, store: NodeName) -> NodeName:

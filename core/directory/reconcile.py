@@ -8,7 +8,7 @@ from typing import Final
 from .. import orders
 from ..errors import Refusal
 from ..evolve import evolve
-from ..ids import AUTHORITATIVE, FREEING, INCOMING, NO_COPY, REPLICA, WRITING, CopyId, NodeName, Reason, Tier
+from ..ids import FREEING, INCOMING, NO_COPY, WRITING, CopyId, NodeName, Reason, Tier
 from ..reports import (
     Condition,
     CopyDone,
@@ -24,18 +24,16 @@ from ..reports import (
     StoreScanned,
     TierChanged,
 )
-from . import adopting, membership, moving, rollback
+from . import adopting, membership, moving, rollback, scans
 from .indexes import ids_after, is_unchanged
-from .ledger import authority_of, copy_in, happen, order_freeing, order_making, order_scan, read_off
+from .ledger import authority_of, copy_in, happen, order_freeing, order_making, read_off
 from .rows import Known
-from .state import Comparison, Copy, Group, Link, Node, Parts, ScanNote
+from .state import Comparison, Copy, Group, Link, Node, Parts
 from .table import On
 from .turn import Turn
 
 ON_SEALED = On.SEALED
 _ALREADY_SEALED: Final = Refusal("StaleReport", check="legal")
-SOUGHT_MAX: Final = 2_048
-"""Objects of a store that are asked about at once. Each answer lists the whole store, so that fewer questions cost less."""
 LOOKS: Final = 8
 """So many times `housekeeping_items` copies are compared in one step, if nothing has changed."""
 
@@ -366,33 +364,4 @@ def _scanned(turn: Turn, node: Node, fact: StoreScanned) -> None:
         state.scans[fact.store] = evolve(note, told=told)
         return
     fact = evolve(fact, objects=tuple(chain(*[one.objects for one in told])), found=tuple(chain(*[one.found for one in told])))
-    state.scans[fact.store] = ScanNote(NodeName(""), note.number, note.revision, note.due)
-    objects = dict.fromkeys(fact.objects)
-    sought = dict.fromkeys(note.sought)
-    missing = []
-    for copy_id, group_id in tuple(state.copies_at.get(fact.store, {}).items()):
-        if copy_id in objects:
-            continue
-        group = state.groups[group_id]
-        copy = copy_in(state.copies[group_id], copy_id)
-        if copy is None:
-            continue
-        if copy.role is FREEING and state.ordered.get(copy_id, 0) <= fact.number:
-            moving.gone(turn, group, copy, Reason.NONE)
-        elif copy.role in (AUTHORITATIVE, REPLICA) and group.epoch <= note.revision:
-            if copy_id in sought:
-                moving.gone(turn, group, copy, Reason.LOST)
-            else:
-                missing.append(copy_id)
-    unknown = [one for one in fact.objects if one.shard == state.meta.shard and one not in state.group_of]
-    unknown = [copy_id for copy_id in unknown if copy_id.revision <= note.revision]
-    if not unknown:
-        state.tidy[fact.store] = note.revision
-    if adopting.is_awaited(state, fact.store):
-        unknown, ask = adopting.take_objects(turn, fact, unknown, sought)
-        missing += ask
-    for copy_id in unknown:
-        turn.order(node.name, orders.FreeObject(copy_id, fact.store), NO_COPY)
-        turn.count("garbage_objects")
-    if missing:
-        order_scan(turn, fact.store, node.name, note.due, tuple(missing[:SOUGHT_MAX]))
+    scans.take_page(turn, note, fact)

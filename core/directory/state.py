@@ -338,6 +338,19 @@ class Comparison:
 
 
 @define
+class Listing:
+    """Progress of a scan of several pages. Every page is judged by the order `number` and the `revision` of the first."""
+
+    steward: NodeName
+    number: int
+    revision: int
+    unseen: dict[CopyId, GroupId]
+    """Recorded copies that no page has listed. Shrinks in place."""
+    page: int = 1
+    is_tidy: bool = True
+
+
+@define(frozen=True)
 class ScanNote:
     """A scan that was ordered: from which node, under which number, at which revision. `node` is "" once the result has come;
     `due` is when the next one is ordered."""
@@ -350,6 +363,7 @@ class ScanNote:
     """Copies that the list before lacked: lost if they aren't found by name either. Also those that are asked what they are."""
     told: tuple[StoreScanned, ...] = ()
     """The parts of its result that have come."""
+    listing: Listing | None = None
 
 
 LEASES: Final = ("session_leases", "node_leases")
@@ -610,7 +624,7 @@ class DirectoryConfig:
     repair_ms: int = 1_000
     """Interval between repair passes, which resend unconfirmed orders and resume background work."""
     scan_ms: int = 10_000
-    """Interval between scans of each shared store for missing and orphaned objects."""
+    """Interval between scans of each shared store for missing and orphaned objects. Each lists one page of 2,000."""
     backoff_ms: int = 200
     """Initial delay before a group whose migration failed may migrate again. Doubles with each failure."""
     backoff_ms_max: int = 30_000
@@ -645,7 +659,7 @@ class DirectoryConfig:
     inventory_parts_max: int = 4_096
     """Maximum messages in one node inventory."""
     scan_objects_max: int = 1_000_000
-    """Maximum objects in one scan of a shared store."""
+    """Maximum objects in a shared store."""
     name_chars_max: int = 255
     """Maximum length of a node name, session name or session token."""
     key_chars_max: int = 8_192

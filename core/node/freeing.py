@@ -66,7 +66,7 @@ def take_scan(turn: Turn, order: Order, body: Scan) -> None:
     if body.store in turn.config.stores and (body.store, order.shard) not in running:
         stamp = (order.shard, order.term, order.incarnation, order.number)
         job = turn.begin(Kind.LIST, CopyId(order.shard, 0, 0), Tier.REMOTE_SSD, store=body.store, order=stamp)
-        turn.transfer(ListStore(job, body.store, body.sought, (order.shard, order.term) if body.adopting else None))
+        turn.transfer(ListStore(job, body.store, body.sought, (order.shard, order.term) if body.adopting else None, body.page))
 
 
 def store_listed(turn: Turn, work: Work, event: StoreListed) -> None:
@@ -86,7 +86,7 @@ def store_listed(turn: Turn, work: Work, event: StoreListed) -> None:
         room -= len(repr(entry.spec))
     parts = max(1, len(objects), len(found))
     for part, (some, told) in enumerate(zip_longest(objects or [()], found, fillvalue=())):
-        fact = StoreScanned(work.store, term, number, some, tuple(told), part, parts)
+        fact = StoreScanned(work.store, term, number, some, tuple(told), part, parts, event.page, event.more)
         turn.send(link.peer, Report(turn.config.name, incarnation, (fact,)))
 
 

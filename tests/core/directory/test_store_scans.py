@@ -112,7 +112,7 @@ def test_an_object_that_is_missing_is_looked_for_by_name_before_it_is_lost(remot
     copy = stored(remote)
     due = remote.state.scans[STORE].due
     scan(remote)
-    assert remote.orders(orders.Scan)[-1] == orders.Scan(STORE, (copy,))
+    assert remote.orders(orders.Scan)[-1] == orders.Scan(STORE, (copy,), page=1)
     assert remote.state.scans[STORE].due == due
     scan(remote, copy)
     assert remote.role(copy) is Role.AUTHORITATIVE
@@ -267,3 +267,48 @@ def test_slow_scan_is_awaited_and_counts(remote: World) -> None:
         remote.advance(1_000)
     scan(remote, stored(remote), number=note.number)
     assert remote.counter("stale_scans") == 0
+
+
+def page(world: World, number: int, *objects: CopyId, more: bool = True) -> None:
+    order = world.state.scans[STORE].number
+    world.report(N1, reports.StoreScanned(STORE, world.state.meta.term, order, objects, page=number, more=more))
+
+
+@pytest.mark.parametrize("on_page", [1, 2, None])
+def test_a_copy_is_missing_only_if_no_page_lists_it(remote: World, on_page: int | None) -> None:
+    copy = stored(remote)
+    page(remote, 1, *[copy] * (on_page == 1))
+    assert (remote.state.scans[STORE].node, remote.state.tidy) == ("", {})
+    remote.advance(5_500)
+    assert remote.orders(orders.Scan)[-1].page == 2
+    page(remote, 2, *[copy] * (on_page == 2), more=False)
+    if on_page is None:
+        assert remote.orders(orders.Scan)[-1] == orders.Scan(STORE, (copy,), page=2)
+        page(remote, 2, more=False)
+    assert remote.is_in("A", State.REMOTE) == bool(on_page)
+    assert (remote.state.scans[STORE].node, remote.state.scans[STORE].listing) == ("", None)
+
+
+def test_an_orphan_on_an_earlier_page_keeps_a_purge_waiting(remote: World) -> None:
+    page(remote, 1, CopyId(0, 2, 0))
+    remote.advance(5_500)
+    page(remote, 2, stored(remote), more=False)
+    assert (remote.counter("garbage_objects"), remote.state.tidy) == (1, {})
+
+
+def test_an_unanswered_page_restarts_the_listing(remote: World) -> None:
+    page(remote, 1)
+    for expected in (2, 1):
+        remote.advance(5_500)
+        assert remote.orders(orders.Scan)[-1].page == expected
+
+
+def test_a_restore_adopts_until_the_last_page_without_pausing(remote: World) -> None:
+    copy = stored(remote)
+    remote.restore()
+    remote.register(N1)
+    remote.advance(1_000)
+    page(remote, 1, copy)
+    assert remote.orders(orders.Scan)[-1] == orders.Scan(STORE, adopting=True, page=2)
+    page(remote, 2, more=False)
+    assert STORE in remote.state.restored
