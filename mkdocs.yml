@@ -42,6 +42,7 @@ nav:
       - docs/operations/cells.md
       - docs/operations/tenants.md
       - docs/operations/hot-spots.md
+      - docs/operations/object-storage.md
       - docs/operations/security.md
       - docs/operations/monitoring.md
       - docs/operations/troubleshooting.md

@@ -10,6 +10,9 @@
     offset 32  meta             JSON     {"copy", "spec" (plain form: key, sizes, checksum, ...), "checksums", "manifest"}
                zeros            up to `data_offset`
 
+A compressed file sets the COMPRESSED bit of `version`, so that releases without compression refuse it. Its `data_bytes` are the
+stored bytes, and its meta adds "extents": the offsets and the stored lengths of the blocks.
+
 Numbers are little-endian; bytes in JSON are {"hex": "..."}. The header is as long for a copy before its checksums are known
 as after, so the blocks can be written first and the header last. Every bit of the file is under a checksum: the header under
 its own, the blocks under the spec's. Change anything here, or the fields of `Spec`, `Key` or `Layout`, or how a group id or a
@@ -25,7 +28,7 @@ from collections.abc import Sequence
 from itertools import accumulate
 from typing import Any, Final
 
-from attrs import define
+from attrs import define, evolve
 
 from ...core.commands import Spec
 from ...core.ids import CopyId, manifest_hash
@@ -34,6 +37,7 @@ from ..tier import TierCorrupt, TierRefused
 
 MAGIC: Final = b"pinfold\n"
 VERSION: Final = 2
+COMPRESSED: Final = 0x4000
 ALIGN_BYTES: Final = 4096
 """Blocks start on a page and sector boundary."""
 
@@ -51,6 +55,8 @@ class Geometry:
     offsets: tuple[int, ...]
     """Of each block."""
     file_bytes: int
+    lengths: tuple[int, ...] = ()
+    """Stored length of each block, if the file is compressed."""
 
 
 @define(frozen=True)
@@ -64,9 +70,14 @@ class Header:
     geometry: Geometry
 
 
-def geometry(copy: CopyId, spec: Spec) -> Geometry:
-    """The geometry follows from the copy id and the spec alone; `file_bytes` is what the copy takes on disk."""
-    longest = _meta(copy, spec, [INT_MAX] * len(spec.sizes), bytes(16))
+def geometry(copy: CopyId, spec: Spec, *, compressed: bool = False) -> Geometry:
+    """The geometry follows from the copy id and the spec alone; `file_bytes` is what the copy takes on disk. A compressed file
+    starts with empty blocks and grows as they are written."""
+    widest = [INT_MAX] * len(spec.sizes)
+    longest = _meta(copy, spec, widest, bytes(16), (widest, widest) if compressed else ())
+    if compressed:
+        empty = (0,) * len(spec.sizes)
+        return evolve(_geometry(PREAMBLE_BYTES + len(longest), empty), lengths=empty)
     return _geometry(PREAMBLE_BYTES + len(longest), spec.sizes)
 
 
@@ -76,14 +87,16 @@ def _geometry(header_bytes: int, sizes: Sequence[int]) -> Geometry:
     return Geometry(data_offset, tuple(ends[:-1]), ends[-1])
 
 
-def encode(copy: CopyId, spec: Spec, checksums: Sequence[int], manifest: bytes) -> bytes:
+def encode(copy: CopyId, spec: Spec, checksums: Sequence[int], manifest: bytes, where: Geometry | None = None) -> bytes:
     """The header, padded to `data_offset`."""
-    data_offset = geometry(copy, spec).data_offset
-    meta = _meta(copy, spec, checksums, manifest)
+    where = where or geometry(copy, spec)
+    data_offset, data_bytes = where.data_offset, where.file_bytes - where.data_offset
+    version = VERSION | COMPRESSED if where.lengths else VERSION
+    meta = _meta(copy, spec, checksums, manifest, (where.offsets, where.lengths) if where.lengths else ())
     header = bytearray(data_offset)
     header[PREAMBLE_BYTES : PREAMBLE_BYTES + len(meta)] = meta
-    _PREAMBLE.pack_into(header, 0, MAGIC, VERSION, 0, data_offset, len(meta), 0, spec.size_bytes)
-    _PREAMBLE.pack_into(header, 0, MAGIC, VERSION, 0, data_offset, len(meta), zlib.crc32(header), spec.size_bytes)
+    _PREAMBLE.pack_into(header, 0, MAGIC, version, 0, data_offset, len(meta), 0, data_bytes)
+    _PREAMBLE.pack_into(header, 0, MAGIC, version, 0, data_offset, len(meta), zlib.crc32(header), data_bytes)
     return bytes(header)
 
 
@@ -95,7 +108,7 @@ def header_bytes(name: str, preamble: bytes) -> int:
     magic, version, _, data_offset, meta_bytes, _, _ = _PREAMBLE.unpack(preamble)
     if magic != MAGIC:
         raise TierCorrupt(f"{name} is not a block file: invalid magic number")
-    if version != VERSION:
+    if version & ~COMPRESSED != VERSION:
         raise TierRefused(f"{name} has format version {version}; this pinfold reads version {VERSION}")
     if not PREAMBLE_BYTES + meta_bytes <= data_offset <= HEADER_BYTES_MAX or data_offset % ALIGN_BYTES:
         raise TierCorrupt(f"the header of {name} is damaged: inconsistent lengths")
@@ -111,17 +124,19 @@ def decode(name: str, header: bytes, file_bytes: int) -> Header:
         raise TierCorrupt(f"the header of {name} is damaged: checksum mismatch")
     if file_bytes != data_offset + data_bytes:
         raise TierCorrupt(f"{name} has {file_bytes} bytes, but its header specifies {data_offset + data_bytes}")
-    copy, spec, checksums, manifest = _parse(name, header[PREAMBLE_BYTES : PREAMBLE_BYTES + meta_bytes])
-    layout = _geometry(data_offset, spec.sizes)
-    if layout.file_bytes != file_bytes or len(checksums) != len(spec.sizes):
+    copy, spec, checksums, manifest, (offsets, lengths) = _parse(name, header[PREAMBLE_BYTES : PREAMBLE_BYTES + meta_bytes])
+    layout = Geometry(data_offset, offsets, file_bytes, lengths) if lengths else _geometry(data_offset, spec.sizes)
+    if layout.file_bytes != file_bytes or {len(checksums), len(layout.offsets), len(lengths or checksums)} != {len(spec.sizes)}:
         raise TierCorrupt(f"the header of {name} is inconsistent: sizes, checksums and length do not agree")
     if manifest_hash(spec.checksum, spec.sizes, checksums) != manifest:
         raise TierCorrupt(f"the header of {name} is inconsistent: its checksums do not match its manifest")
     return Header(copy, spec, checksums, manifest, layout)
 
 
-def _meta(copy: CopyId, spec: Spec, checksums: Sequence[int], manifest: bytes) -> bytes:
+def _meta(copy: CopyId, spec: Spec, checksums: Sequence[int], manifest: bytes, extents: Sequence[Sequence[int]] = ()) -> bytes:
     content = {"copy": list(copy), "spec": pack(spec), "checksums": list(checksums), "manifest": manifest}
+    if extents:
+        content["extents"] = extents
     return json.dumps(content, separators=(",", ":"), default=_hex).encode("ascii")
 
 
@@ -133,15 +148,16 @@ def _unhex(value: dict[str, Any]) -> Any:
     return bytes.fromhex(value["hex"]) if value.keys() == {"hex"} else value
 
 
-def _parse(name: str, meta: bytes) -> tuple[CopyId, Spec, tuple[int, ...], bytes]:
+def _parse(name: str, meta: bytes) -> tuple[CopyId, Spec, tuple[int, ...], bytes, tuple[tuple[int, ...], ...]]:
     try:
         content = json.loads(meta.decode("ascii"), object_hook=_unhex)
         copy = unpack(CopyId, content["copy"])
         spec = unpack(Spec, content["spec"])
         checksums = unpack(tuple[int, ...], content["checksums"])
         manifest = unpack(bytes, content["manifest"])
+        offsets, lengths = unpack(tuple[tuple[int, ...], ...], content["extents"]) if "extents" in content else ((), ())
     except (ValueError, KeyError, TypeError, RecursionError, PlainError) as error:
         raise TierCorrupt(f"cannot decode the header of {name}: {error}") from None
     if any(size < 0 for size in spec.sizes):
         raise TierCorrupt(f"the header of {name} is inconsistent: negative block size")
-    return copy, spec, checksums, manifest
+    return copy, spec, checksums, manifest, (offsets, lengths)

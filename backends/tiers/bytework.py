@@ -268,6 +268,8 @@ class ThreadedByteWork:
             return _Job(work, set(), self._lanes[work.store, False], False, 0, work.store)
         source, target = (work.source, work.target) if isinstance(work, CloneInstance) else (work.instance, work.instance)
         store, run_bytes = source.place or target.place, 0
+        if store and isinstance(work, ReleaseInstance):
+            store = NodeName(f"{store}/releases")  # a queue of their own, so that a purge does not block reads
         inline = not store and source.tier in self._inline and target.tier in self._inline
         reads = isinstance(work, (LoadBlocks, ReleaseInstance)) or target.tier < source.tier
         if self._has_runs and target.tier is Tier.SSD and not store:

@@ -27,7 +27,7 @@ class FencedStore(Protocol):
     """Optional methods of a shared store. Both raise TierError."""
 
     def fence(self, shard: int, term: int) -> None:
-        """Once this returns, no `release_in` of an earlier term deletes a published object of the shard."""
+        """Once this returns, no `release_in` of an earlier term deletes an object that the shard can adopt."""
 
     def release_in(self, term: int, instance: Instance) -> None:
         """As `release`, unless a later term has fenced the store."""
@@ -49,13 +49,17 @@ def held(folder: Path, shard: int, kind: int = fcntl.LOCK_SH) -> Iterator[int]:
         yield int(text) if text.isdigit() else 0
 
 
+def superseded(store: Path | str, current: int, term: int) -> TierIo:
+    return TierIo(f"term {current} has fenced {store}; if term {term} still runs, run `pinfold restore --from-nodes`")
+
+
 def advance(folder: Path, shard: int, term: int) -> None:
     with held(folder, shard) as current:
         if current == term:
             return
     with held(folder, shard, fcntl.LOCK_EX) as current:
         if current > term:
-            raise TierIo(f"term {current} has fenced {folder}; if term {term} still runs, run `pinfold restore --from-nodes`")
+            raise superseded(folder, current, term)
         fd = os.open(folder / f"{PREFIX}{shard}", os.O_WRONLY | os.O_CREAT, FILE_MODE)
         try:
             os.pwrite(fd, b"%20d\n" % term, 0)  # in place, so that it needs no space on a full store

@@ -137,12 +137,24 @@ class Files:
 
     def names(self) -> list[str]:
         """All names in the directory, sorted. Raises TierIo or TierRefused if it does not show its mark."""
-        with self._finding(f"listing {self.directory}"):
-            names = sorted(os.listdir(self.directory))
-        if self.owner and MARK_NAME not in names:  # asked of this very list: a disk may be mounted right after it was made
-            raise self._unmarked()
+        names = sorted(self.walk())
         self.vouch()
         return names
+
+    def walk(self) -> Iterator[str]:
+        """The names in any order, read as they are consumed."""
+        has_mark = False
+        with self._finding(f"listing {self.directory}"), os.scandir(self.directory) as entries:
+            for entry in entries:
+                has_mark |= entry.name == MARK_NAME
+                yield entry.name
+        if self.owner and not has_mark:  # asked of this very list: a disk may be mounted right after it was made
+            raise self._unmarked()
+
+    def start(self, name: str, length: int) -> tuple[bytes, int]:
+        """Up to `length` bytes from the start of a file, and its size."""
+        size = self.size(name)
+        return self.read(name, 0, min(size, length)), size
 
     def size(self, name: str) -> int:
         """Bytes of a file. Raises TierLost if there is none, TierRefused for what is no file."""

@@ -80,6 +80,8 @@ class Writing:
 class FileTier:
     """A `ByteTier` over the files of one directory. Subclasses decide about room, caching, and whose the directory is."""
 
+    run_bytes = RUN_BYTES_MAX
+
     def __init__(self, files: Files) -> None:
         self._files = files
         self._lock = Lock()
@@ -101,6 +103,12 @@ class FileTier:
         """The header of a published copy. Raises TierLost, TierCorrupt, TierRefused."""
         return self._read_header(copy)
 
+    def _geometry(self, copy: CopyId, spec: Spec) -> Geometry:
+        return geometry(copy, spec)
+
+    def _write_run(self, name: str, writing: Writing, run: list[int], views: list[memoryview]) -> None:
+        self._files.write(name, writing.geometry.offsets[run[0]], views)
+
     # -- whose the folder is --
 
     def claim(self, mark: str, *, marked: bool, used: bool) -> None:
@@ -120,7 +128,7 @@ class FileTier:
         name = partial_name(instance.copy)
         at = 0
         for run in runs(spec.sizes, blocks, RUN_BYTES_MAX):
-            self._files.write(name, writing.geometry.offsets[run[0]], views[at : at + len(run)])
+            self._write_run(name, writing, run, views[at : at + len(run)])
             at += len(run)
         for block, announced in zip(blocks, checksums, strict=True):
             writing.checksums[block] = announced
@@ -238,7 +246,7 @@ class FileTier:
             return writing
         if self._files.exists(published_name(copy)):
             raise TierRefused(f"{copy} is published and cannot be modified")
-        where = geometry(copy, spec)
+        where = self._geometry(copy, spec)
         self._admit(copy, where.file_bytes)
         try:
             self._files.create(partial_name(copy), where.file_bytes)
@@ -253,7 +261,8 @@ class FileTier:
         part, final = partial_name(copy), published_name(copy)
         renamed = False
         try:
-            self._files.write(part, 0, [memoryview(encode(copy, header.spec, header.checksums, header.manifest))])
+            encoded = encode(copy, header.spec, header.checksums, header.manifest, header.geometry)
+            self._files.write(part, 0, [memoryview(encoded)])
             self._files.sync(part)
             self._files.rename(part, final)
             renamed = True
@@ -271,10 +280,9 @@ class FileTier:
 
     def _read_header(self, copy: CopyId) -> Header:
         name = published_name(copy)
-        length = self._files.size(name)
+        start, length = self._files.start(name, ALIGN_BYTES)  # most headers are that long
         if length < PREAMBLE_BYTES:
             raise TierCorrupt(f"{name} has {length} bytes, too few for a header")
-        start = self._files.read(name, 0, min(length, ALIGN_BYTES))  # most headers are that long
         wanted = header_bytes(name, start[:PREAMBLE_BYTES])
         if length < wanted:
             raise TierCorrupt(f"{name} has {length} bytes: its header is truncated")
@@ -292,7 +300,7 @@ class FileTier:
     def _read_blocks(self, name: str, where: Geometry, sizes: Sequence[int], blocks: Sequence[int]) -> Iterator[memoryview]:
         """Read-only views of `blocks`, in order; neighbours share one read and one buffer, which is the caller's alone."""
         with self._files.opened(name) as read:
-            for run in runs(sizes, blocks, RUN_BYTES_MAX):
+            for run in runs(sizes, blocks, self.run_bytes):
                 view = memoryview(read(where.offsets[run[0]], sum([sizes[block] for block in run])))
                 start = 0
                 for block in run:

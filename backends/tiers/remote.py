@@ -9,10 +9,11 @@ from ...core.ids import CopyId
 from ..tier import TierFull, TierLost
 from . import fence
 from .files import Files
-from .filetier import FileTier, parse_name
+from .filetier import parse_name
+from .shared import SharedStore
 
 
-class RemoteDirectoryStore(FileTier):
+class RemoteDirectoryStore(SharedStore):
     """Objects in `directory`, which any number of processes use at once. Nothing is cached: others publish and delete.
 
     A copy id has one worker, so two writers of one object do not occur; should they, the second is refused. A worker that dies
@@ -23,8 +24,10 @@ class RemoteDirectoryStore(FileTier):
     pass it together. It only protects against a full disk; the account of space is the directory's reservations.
     """
 
-    def __init__(self, directory: Path, *, capacity_bytes: int | None = None, files: Files | None = None) -> None:
-        super().__init__(Files(directory) if files is None else files)
+    def __init__(
+        self, directory: Path, *, capacity_bytes: int | None = None, files: Files | None = None, compress: bool = False
+    ) -> None:
+        super().__init__(Files(directory) if files is None else files, compress=compress)
         self.capacity_bytes = capacity_bytes
 
     @property
@@ -49,9 +52,6 @@ class RemoteDirectoryStore(FileTier):
         with fence.held(self._files.directory, instance.copy.shard) as current:
             if term >= current or instance.copy in self._writing:
                 self.release(instance)
-
-    def _own_name(self, name: str) -> bool:
-        return name.startswith(fence.PREFIX)
 
     def _admit(self, copy: CopyId, file_bytes: int) -> None:
         if self.capacity_bytes is None:

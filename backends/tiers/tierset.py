@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from typing import Any, Final
 
 from ...core.effects import (
@@ -30,6 +30,7 @@ from ...core.ids import NO_COPY, CopyId, NodeName, Tier, manifest_hash
 from ...core.reports import Condition, InventoryEntry
 from ..tier import ByteTier, TierCorrupt, TierError, TierLost, TierRefused, runs
 from .fence import FencedStore
+from .shared import SharedStore, header_of
 from .volatile import VolatileTier
 
 CLONE_BYTES_MAX: Final = 8 << 20
@@ -101,17 +102,23 @@ class TierSet:
             raise TierRefused(f"this node has no store {work.store}")
         if work.fence is not None and isinstance(store, FencedStore):
             store.fence(*work.fence)
-        return StoreListed(work.job, work.store, store.copies(work.sought), _whole(store, work.sought))
+        if not (work.page and isinstance(store, SharedStore)):
+            return StoreListed(work.job, work.store, store.copies(work.sought), _whole(store, work.sought))
+        if work.fence is None:
+            store.scrub()
+        page, more, objects = store.page(work.page, work.sought)
+        return StoreListed(work.job, work.store, objects, _whole(store, work.sought), page, more)
 
     def _clone(self, work: CloneInstance) -> bytes:
         """Source to target in pieces, then verify the target. CORRUPT and LOST speak of the source alone: a target that does
         not turn out well is FAILED or NO_SPACE, and is released here if this clone began it."""
         source, target, spec = self.tier_of(work.source), self.tier_of(work.target), work.spec
         load = source.peek if isinstance(source, VolatileTier) else source.load
+        piece = source.run_bytes if isinstance(source, SharedStore) else CLONE_BYTES_MAX
         begun = False
         checksums: list[int] = []
         try:
-            for run in runs(spec.sizes, range(len(spec.sizes)), CLONE_BYTES_MAX) if spec.sizes else [[]]:
+            for run in runs(spec.sizes, range(len(spec.sizes)), piece) if spec.sizes else [[]]:
                 sums, data = load(work.source, spec, run)
                 checksums += sums
                 try:
@@ -144,13 +151,11 @@ class TierSet:
 
 def _whole(store: ByteTier, sought: Sequence[CopyId]) -> tuple[InventoryEntry, ...]:
     """What the objects of `sought` say of themselves. Their bytes are compared when they are read."""
-    told = []
-    for copy in sought:
-        with suppress(TierLost, TierCorrupt, TierRefused):
-            found = store.find(copy, verify_bytes=False)
-            size = len(found.spec.sizes)
-            told.append(InventoryEntry(copy, Condition.VERIFIED, found.manifest, Tier.REMOTE_SSD, size, found.spec))
-    return tuple(told)
+    headers = store.adoptable(sought) if isinstance(store, SharedStore) else [header_of(store, copy) for copy in sought]
+    return tuple(
+        InventoryEntry(found.copy, Condition.VERIFIED, found.manifest, Tier.REMOTE_SSD, len(found.spec.sizes), found.spec)
+        for found in headers if found
+    )  # fmt: skip
 
 
 def _of_target(error: TierError) -> TierError:

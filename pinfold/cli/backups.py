@@ -244,14 +244,17 @@ def _of_another_version(settings: Settings) -> list[str]:
 def _marked(settings: Settings) -> str:
     """The cluster whose mark the folders bear that the settings name. Raises ConfigError if there is none, or more than one."""
     from ..backends.tiers.files import MARK_NAME
+    from ..settings.stores import open_shared
 
     folders = [settings.node.data / "ssd", *(store.path for store in settings.stores.values())]
-    marks = [folder / MARK_NAME for folder in folders]
-    found = sorted({mark.read_text("utf-8", "replace").split()[0] for mark in marks if mark.is_file() and mark.stat().st_size})
+    marks = [folder / MARK_NAME for folder in folders if isinstance(folder, Path)]
+    texts = [mark.read_text("utf-8", "replace") for mark in marks if mark.is_file()]
+    texts += [open_shared(url).check(30) for url in folders if isinstance(url, str)]
+    found = sorted({text.split()[0] for text in texts if text.strip()})
     found = found or _of_another_version(settings)
     if len(found) == 1:
         return found[0]
-    what = f"the local folders belong to clusters {', '.join(found)}" if found else "no local folder has an ownership marker"
+    what = f"the markers name clusters {', '.join(found)}" if found else "no folder or bucket has an ownership marker"
     raise ConfigError(f"unknown cluster ID: {what}. Pass --cluster ID, the first word of the file DATA/ssd/mark on a node")
 
 

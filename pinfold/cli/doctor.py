@@ -1,6 +1,7 @@
 """What can be wrong with this machine or its settings, one sentence for each thing that was looked at (`pinfold doctor`).
 
-Nothing is changed: stores are opened for reading, ports are bound for an instant, one question is asked.
+Nothing is changed: stores are opened for reading, ports are bound for an instant, one question is asked. In a bucket, an
+empty object is written and deleted.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from importlib import import_module
 from importlib.metadata import PackageNotFoundError, version
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
@@ -29,6 +31,7 @@ from ..settings.cells import names_cells, read_cells
 from ..settings.keys import client_key
 from ..settings.memory import why_too_large
 from ..settings.sources import Config, ConfigError
+from ..settings.stores import open_shared
 from ..settings.units import about_size, show_size
 from ..transport.envelope import VERSION as PROTOCOL
 from ..transport.keys import without_key
@@ -182,7 +185,11 @@ def _shared_stores(settings: Settings) -> list[Finding]:
     found = []
     for name, store in settings.stores.items():
         what = f"stores.{name}"
-        if not store.path.is_dir():
+        if store.compression != "none" and not find_spec("zstandard"):
+            found.append(Finding(what, FAIL, "compressed stores need zstandard: pip install 'pinfold[zstd]'"))
+        elif isinstance(store.path, str):
+            found.append(_bucket(what, store.path))
+        elif not store.path.is_dir():
             found.append(Finding(what, FAIL, f"{store.path} is not a folder; create it on storage that all nodes share"))
         elif not os.access(store.path, os.R_OK | os.W_OK | os.X_OK):
             found.append(Finding(what, FAIL, f"{store.path} can't be read and written by this user"))
@@ -192,6 +199,14 @@ def _shared_stores(settings: Settings) -> list[Finding]:
             wanted = show_size(store.capacity_bytes)
             found.append(Finding(what, verdict, f"{store.path} has {about_size(free)} free; up to {wanted} may be stored there"))
     return found
+
+
+def _bucket(what: str, url: str) -> Finding:
+    try:
+        mark = open_shared(url).check(10, write=True)
+    except WorldError as error:
+        return Finding(what, FAIL, str(error))
+    return Finding(what, OK, f"{url} is readable and writable, and " + (f"marked {mark!r}" if mark else "not marked yet"))
 
 
 def _memory(settings: Settings) -> Finding:

@@ -29,8 +29,9 @@ LASTING_S: Final = 60.0
 """A member that has run this long is no longer counted as one that keeps ending."""
 
 STORE = sets(
-    "stores", "--store", metavar="NAME=PATH[,CAPACITY]", multiple=True, help="A shared store: a folder that all nodes can access."
-)
+    "stores", "--store", metavar="NAME=PATH[,CAPACITY][,zstd]", multiple=True,
+    help="A shared store: a folder that all nodes can access, or s3://BUCKET/PREFIX.",
+)  # fmt: skip
 METADATA = sets("directory.store", "--metadata", metavar="lmdb|memory")
 
 

@@ -17,7 +17,6 @@ from pathlib import Path
 from typing import Any, Final
 
 from ..backends.metadata.lmdb import LmdbStore
-from ..backends.tiers.remote import RemoteDirectoryStore
 from ..core.agreement import Finding, audit, unrest
 from ..core.directory import Directory
 from ..core.directory.state import FORMAT, RECORD_TYPES, DirectoryState
@@ -29,6 +28,7 @@ from ..processes.serving import clock_ms
 from ..settings import Settings
 from ..settings.keys import client_key
 from ..settings.sources import load
+from ..settings.stores import open_shared
 from ..transport.keys import KeyPair, without_key
 from ..transport.zmq import ClientWire
 
@@ -68,9 +68,9 @@ def _page(wire: ClientWire, endpoint: str, after: CopyId, token: str) -> CopiesL
     raise WorldError(f"the node at {endpoint} did not return its inventory")
 
 
-def objects(folder: Path) -> tuple[list[InventoryEntry], list[Finding]]:
+def objects(folder: Path | str) -> tuple[list[InventoryEntry], list[Finding]]:
     """What lies in a shared store, every byte read; and what of it is damaged."""
-    store = RemoteDirectoryStore(folder)
+    store = open_shared(folder)
     try:
         report = store.scan()
         whole = {
@@ -91,7 +91,7 @@ def restless(state: DirectoryState, stores: Mapping[str, Path]) -> list[str]:
     found = [f"session {session.name or session.id} is open" for session in state.sessions.values()]
     found += [finding.what for finding in unrest(state)]
     for name, folder in stores.items():
-        store = RemoteDirectoryStore(folder)
+        store = open_shared(folder)
         listed = state.copies_at.get(NodeName(name), {})
         found += [f"object {copy} in {name} is orphaned" for copy in store.copies() if copy not in listed]
         store.close()

@@ -20,6 +20,7 @@ from ..backends.tier import ByteTier, FolderTier, Found, TierCorrupt, TierIo, Ti
 from ..backends.tiers.bytework import ThreadedByteWork
 from ..backends.tiers.dram import DramTier
 from ..backends.tiers.remote import RemoteDirectoryStore
+from ..backends.tiers.shared import Misconfigured
 from ..backends.tiers.ssd import disk_of_a_node
 from ..core.ids import CopyId, NodeName, Peer, Tier
 from ..core.node import Node
@@ -29,11 +30,12 @@ from ..loops.logs import Log
 from ..loops.node import NodeLoop
 from ..loops.roles import NODE, Roles
 from ..metrics.traces import tracer
-from ..settings import Settings, wire_limits
+from ..settings import Settings, StoreSettings, wire_limits
 from ..settings.cells import names_cells
 from ..settings.keys import KeyFileError, server_key
 from ..settings.memory import why_too_large
 from ..settings.sources import ConfigError
+from ..settings.stores import open_shared
 from ..transport.keys import Guests, key_of
 from ..transport.landing import keep_frames_on_heap
 from ..transport.zmq import ServerWire
@@ -165,9 +167,26 @@ class NodeProcess:
             stack.callback(self._close, tiers[Tier.DRAM])
         stores: dict[NodeName, ByteTier] = {}
         for name, store in self.settings.stores.items():
-            stores[NodeName(name)] = self._folders[NodeName(name)] = self._open_store(store.path)
+            stores[NodeName(name)] = self._folders[NodeName(name)] = self._shared(name, store)
             stack.callback(self._close, stores[NodeName(name)])
         return tiers, stores
+
+    def _shared(self, name: str, own: StoreSettings) -> FolderTier:
+        """A misconfigured bucket stops the node from starting; an unreachable one does not."""
+        compress = own.compression != "none"
+        if self._open_store is not RemoteDirectoryStore and isinstance(own.path, Path):
+            if compress:
+                raise ConfigError(f"stores.{name}.compression does not apply to a custom store: remove it")
+            return self._open_store(own.path)
+        store = open_shared(own.path, compress=compress)
+        store.scrub_ms = own.scrub_ms
+        store.on_corrupt = lambda why: self.log.warning("deleted a corrupt object", store=name, reason=why)
+        try:
+            store.check()
+        except TierIo as error:
+            if isinstance(error, Misconfigured):
+                raise
+        return store
 
     def _read_again(self, unread: list[CopyId], found: deque[Found]) -> None:
         """Try until each can be read, or is surely no copy any more. In a thread of its own: a disk that fails may also hang."""

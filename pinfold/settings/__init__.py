@@ -216,11 +216,13 @@ class KeySettings:
 
 @define(frozen=True)
 class StoreSettings:
-    """A remote store: a directory that all nodes share."""
+    """A shared store: a folder or bucket that all nodes share."""
 
-    path: Path = _key(Kind.PATH, Path(), "folder that all nodes share")
+    path: Path | str = _key(Kind.PATH, Path(), "folder that all nodes share, or `s3://BUCKET/PREFIX`")
     capacity_bytes: int = _key(Kind.SIZE, 2**30, "capacity of the shared store", low=SLOT_BYTES)
     overflow: bool = _key(Kind.FLAG, True, "full nodes spill to this store, unless directory.spill is false")
+    compression: str = _key(Kind.CHOICE, "none", "lossless compression of new objects", choices=("none", "zstd"))
+    scrub_ms: int = _key(Kind.DURATION, 30 * 86_400_000, "scrub interval per object; 0 disables it", high=365 * 86_400_000)
 
 
 @define(frozen=True)

@@ -34,6 +34,7 @@ from . import KEYS, LIMITS, SECTIONS, STORE_KEYS, WATERMARKS, Key, Kind, Setting
 from .addresses import PATHS, canonical, expected
 from .addresses import PORT_MAX as PORT_MAX
 from .files import read_toml
+from .stores import location
 from .units import DURATION_HINT, SIZE_HINT, Unclear, parse_duration_ms, parse_size_bytes, show_duration, show_size
 
 CONFIG_NAME: Final = "pinfold.toml"
@@ -148,6 +149,8 @@ def _plain_to_value(key: Key, plain: Any) -> Any:
     if (kind is Kind.CHOICE and plain not in key.choices) or (kind is Kind.PATH and not plain):
         raise ValueError
     plain = _text(key, plain) if isinstance(plain, str) else plain
+    if key is STORE_KEYS["path"]:
+        return location(plain)
     return Path(os.path.expanduser(plain)) if kind is Kind.PATH else plain
 
 
@@ -222,10 +225,12 @@ class _Gathered:
     def store_texts(self, text: str, origin: str) -> None:
         for part in filter(None, (part.strip() for part in text.split(";"))):
             name, _, rest = part.partition("=")
+            rest, compressed = re.subn(r"(?i),\s*zstd$", "", rest)
             path, _, capacity = rest.partition(",")
             if not name or not path:
                 raise ConfigError(f"{origin}: a store is written as name=path or name=path,capacity, not {part!r}")
-            self.store(name.strip(), {"path": path} | ({"capacity": capacity} if capacity else {}), origin, text=True)
+            table = {"path": path, "capacity": capacity, "compression": "zstd" if compressed else ""}
+            self.store(name.strip(), {key: value for key, value in table.items() if value}, origin, text=True)
 
 
 def _take_flags(gathered: _Gathered, flags: Mapping[str, str | None], names: Mapping[str, str]) -> None:

@@ -101,7 +101,8 @@ class _File:
 
     def torn(self) -> bytes:
         """The first half of what was not synced has arrived, the rest has not."""
-        changed = [i for i, (new, old) in enumerate(zip(self.current, self.durable, strict=True)) if new != old]
+        durable = self.durable.ljust(len(self.current), b"\0")  # the file may have grown
+        changed = [i for i, (new, old) in enumerate(zip(self.current, durable, strict=True)) if new != old]
         middle = changed[len(changed) // 2] if changed else 0
         return bytes(self.current[:middle] + self.durable[middle:])
 

@@ -14,7 +14,7 @@ has a tier that breaks only that guarantee, which validates the suite.
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from threading import Thread
 from typing import Any
@@ -399,6 +399,15 @@ class FolderTierConformance(TierConformance):
                 return
         raise AssertionError(f"no file contains block {block} verbatim: {type(self).__name__} must implement `turn_a_bit`")
 
+    def outages(self) -> Iterator[str]:
+        """Make the tier's storage disappear, yield once per kind of absence, then restore it. Override if it is not a folder."""
+        (self.folder / "tier").rename(self.folder / "away")
+        yield "no folder"
+        (self.folder / "tier").mkdir(exist_ok=True)
+        yield "a bare mount point"
+        (self.folder / "tier").rmdir()
+        (self.folder / "away").rename(self.folder / "tier")
+
     def test_sealed_copies_survive_reopening(self) -> None:
         tier, samples = self.fresh(), [self.sample(1), self.sample(2)]
         for sample in samples:
@@ -422,17 +431,13 @@ class FolderTierConformance(TierConformance):
         tier, one, two = self.fresh(), self.sample(1), self.sample(2)
         tier.claim("c1 pool", marked=False, used=False)
         self.put(tier, one)
-        (self.folder / "tier").rename(self.folder / "away")
-        for _ in ("no folder", "a bare mount point"):
+        for _ in self.outages():
             expect((TierIo, TierRefused), tier.copies)
             expect((TierIo, TierRefused), tier.scan)
             expect((TierIo, TierRefused), tier.load, one.instance, one.spec, one.blocks)
             expect((TierIo, TierRefused), tier.verify, one.instance, one.spec, one.manifest)
             expect((TierIo, TierRefused), tier.release, one.instance)
             expect((TierIo, TierRefused), self.write, tier, two)
-            (self.folder / "tier").mkdir(exist_ok=True)
-        (self.folder / "tier").rmdir()
-        (self.folder / "away").rename(self.folder / "tier")
         assert tier.copies() == (one.copy,)
         self.assert_readable(tier, one)
 

@@ -6,9 +6,8 @@ import tarfile
 import tempfile
 from pathlib import Path
 
-from pinfold.backends.lmdb import LmdbStore
-
 import pinfold
+from pinfold.backends.lmdb import LmdbStore
 from pinfold.core.directory.state import FORMAT, RECORD_TYPES
 from pinfold.core.ids import Tier
 from pinfold.processes.cluster import ClusterOptions, LocalCluster

@@ -10,9 +10,9 @@ import lmdb
 import msgspec
 import pytest
 import zmq
-from pinfold.backends.lmdb import FILE_KEY, LmdbStore
 
 import pinfold
+from pinfold.backends.lmdb import FILE_KEY, LmdbStore
 from pinfold.core.directory.state import FORMAT, RECORD_TYPES
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.transport.base import LIMITS

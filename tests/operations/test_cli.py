@@ -56,7 +56,7 @@ def bare(capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp
         (("ls", "--set", "client.timout=1s"), "--set client: unknown key 'timout'; did you mean 'timeout'?"),
         (("ls", "--set", "timeout"), "--set takes section.key=value"),
         (("ls", "--config", "nowhere.toml"), "cannot read the configuration nowhere.toml: No such file or directory"),
-        (("restore", "--from-nodes"), "no local folder has an ownership marker. Pass --cluster ID"),
+        (("restore", "--from-nodes"), "no folder or bucket has an ownership marker. Pass --cluster ID"),
         (("restore", "monday", "--from-nodes"), "--from-nodes cannot be combined with BACKUP"),
         (("up", "--nodes", "0"), "between 1 and 64"),
         (("up", "--nodes", "a,a"), "expected a number, or unique names"),

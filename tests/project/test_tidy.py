@@ -51,6 +51,7 @@ HEAVY: dict[str, set[str]] = {
     "lmdb": {"backends"},
     "msgspec": {"packing"},
     "numpy": {"backends", "transport"},
+    "obstore": {"backends"},
     "opentelemetry": {"pinfold"},
     "prometheus_client": {"pinfold"},
     "pytest": {"pinfold"},
@@ -62,6 +63,7 @@ HEAVY: dict[str, set[str]] = {
     "vllm": {"pinfold"},
     "xxhash": {"backends"},
     "zmq": {"transport"},
+    "zstandard": {"backends"},
 }
 ENGINES = {"lmcache", "sglang", "vllm"}
 """They install us, not we them."""

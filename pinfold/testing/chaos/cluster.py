@@ -270,7 +270,7 @@ class ChaosCluster(LocalCluster):
     def _storage(self, kind: str, name: str, seen_by: Names, value: float = 0) -> InjectedFault:
         folders = {each: self.data / each for each in self._members | self._spawned}
         folders |= {each: self.data / "stores" / each for each in self.options.stores}
-        folders |= {each: store.path for each, store in self.config.settings.stores.items()}
+        folders |= {each: store.path for each, store in self.config.settings.stores.items() if isinstance(store.path, Path)}
         folder = folders[_known(name, folders)]
         if name in self._spawned and not (self._folder / "agents" / name / "installed").exists():
             raise ClusterError(f"storage faults need a running Python process, and {name} is not one: pause it instead")

@@ -117,7 +117,7 @@ def test_an_object_that_is_missing_is_looked_for_by_name_before_it_is_lost(remot
     scan(remote, copy)
     assert remote.role(copy) is Role.AUTHORITATIVE
     remote.advance(5_500)
-    assert remote.orders(orders.Scan)[-1] == orders.Scan(STORE), "found: nothing is left to look for"
+    assert remote.orders(orders.Scan)[-1] == orders.Scan(STORE, page=1), "found: nothing is left to look for"
     scan(remote)
     assert remote.role(copy) is Role.AUTHORITATIVE
     scan(remote)

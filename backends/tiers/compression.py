@@ -1,0 +1,24 @@
+"""Lossless compression of single blocks. A block that does not shrink is stored unchanged, which its length shows."""
+
+from __future__ import annotations
+
+from ..tier import TierCorrupt, TierIo
+
+try:
+    import zstandard
+except ImportError:
+    raise TierIo("compressed stores need zstandard: pip install 'pinfold[zstd]'") from None
+
+
+def compress(blocks: list[memoryview]) -> list[memoryview]:
+    compressor = zstandard.ZstdCompressor(level=1)
+    return [min(block, memoryview(compressor.compress(block)), key=len) for block in blocks]
+
+
+def decompress(name: str, stored: memoryview, size: int) -> memoryview:
+    try:
+        if zstandard.frame_content_size(stored) != size:  # a corrupt length must not be allocated
+            raise TierCorrupt(f"a compressed block of {name} has the wrong length")
+        return memoryview(zstandard.ZstdDecompressor().decompress(stored))
+    except zstandard.ZstdError as error:
+        raise TierCorrupt(f"cannot decompress a block of {name}: {error}") from None

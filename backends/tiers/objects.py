@@ -1,0 +1,188 @@
+"""The `Files` port on an S3 bucket. An unpublished file is staged locally, and renaming it uploads it."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future, wait
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+from functools import partial
+from tempfile import SpooledTemporaryFile
+from threading import Thread
+from typing import IO, Final, TypeVar, cast
+
+from ..tier import TierCorrupt, TierIo, TierLost, TierRefused
+from .files import MARK_NAME, Files, mapping
+from .shared import Misconfigured
+
+try:
+    from obstore.exceptions import BaseError
+    from obstore.store import S3Store
+except ImportError:
+    raise TierRefused("an s3:// store needs obstore: pip install 'pinfold[s3]'") from None
+
+A = TypeVar("A")
+R = TypeVar("R")
+PARALLEL: Final = 8
+RANGE_BYTES: Final = 8 << 20
+STAGED_BYTES: Final = 128 << 20
+"""A larger object is staged in a temporary file instead of memory."""
+CAUSES: Final = {
+    "NoSuchBucket": "the bucket does not exist: create it, or check its name and AWS_ENDPOINT_URL",
+    "InvalidAccessKeyId|SignatureDoesNotMatch|ExpiredToken|InvalidToken":
+        "the credentials were rejected: check AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
+    "AccessDenied": "access denied: the credentials must allow listing, reading, writing and deleting objects",
+    "AuthorizationHeaderMalformed|incorrectly configured region": "the bucket is in another region: set AWS_REGION",
+    "/latest/api/token": "no credentials found: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or attach a role",
+}  # fmt: skip
+
+
+def parallel(function: Callable[[A], R], items: Sequence[A], timeout_s: float | None = None) -> Iterator[R]:
+    """`map` on daemon threads: unlike an executor's, they let the process exit while the bucket hangs. Raises TimeoutError."""
+
+    def run(item: A, future: Future[R]) -> None:
+        try:
+            future.set_result(function(item))
+        except BaseException as error:  # noqa: BLE001  `result` raises it again
+            future.set_exception(error)
+
+    for start in range(0, len(items), PARALLEL):
+        futures: list[Future[R]] = []
+        for item in items[start : start + PARALLEL]:
+            futures.append(Future())
+            Thread(target=run, args=(item, futures[-1]), name="pinfold-s3", daemon=True).start()
+        wait(futures, timeout_s)
+        yield from (future.result(0) for future in futures)
+
+
+class Objects(Files):
+    """The objects under `s3://bucket/prefix`. The endpoint and the credentials come from the environment."""
+
+    def __init__(self, url: str) -> None:
+        self.directory = url  # type: ignore[assignment]  # only messages use it
+        self.owner, self._lock = "", None
+        self.staged: dict[str, IO[bytes]] = {}
+        bucket, _, prefix = url.removeprefix("s3://").partition("/")
+        for name, value in os.environ.items():  # the library panics on these
+            if re.fullmatch("AWS_ENDPOINT(_URL(_S3)?)?", name) and not re.fullmatch(r"(?ai)https?://[\w.:/\[\]~%-]+", value):
+                raise Misconfigured(f"{name} must be http://HOST[:PORT] or https://HOST[:PORT], not {value!r}")
+            if re.fullmatch("AWS_.*(KEY|KEY_ID|REGION|SESSION_TOKEN)", name) and re.search(r"\s", value):
+                raise Misconfigured(f"{name} contains a space or a line break: remove it")
+        with self._request("opening"):
+            # S3 expects a quick retry after a sporadic 500 or 503. The library's default would retry for minutes.
+            self._s3 = S3Store(
+                bucket, prefix=prefix or None, client_options={"allow_http": True},
+                retry_config={"max_retries": 2, "retry_timeout": timedelta(seconds=1)},
+            )  # fmt: skip
+
+    @contextmanager
+    def _request(self, verb: str, name: str = "") -> Iterator[None]:
+        what = f"{verb} {self.directory}/{name}"
+        try:
+            yield
+        except (BaseError, OSError, ValueError) as error:
+            text = " ".join(str(error).partition("Debug source")[0].split())
+            for pattern, cause in CAUSES.items():
+                if re.search(pattern, text):
+                    raise Misconfigured(f"{what}: {cause}") from None
+            if isinstance(error, FileNotFoundError) and verb == "reading":
+                raise TierLost(f"{what}: no such object") from None
+            if "InvalidRange" in text:
+                raise TierCorrupt(f"{what}: the object is truncated") from None
+            raise TierIo(f"{what}: {text[:500]}", definite=verb not in ("writing", "deleting")) from None
+
+    def marked(self) -> str:
+        with suppress(TierLost), self._request("reading", MARK_NAME):
+            return bytes(self._s3.get(MARK_NAME).bytes()).decode("utf-8", "replace").strip()
+        return ""
+
+    def put_mark(self, mark: str) -> None:
+        self.put(MARK_NAME, f"{mark}\n".encode())
+
+    def _unmarked(self) -> TierIo:
+        remedy = f"echo '{self.owner}' | aws s3 cp - '{self.directory}/{MARK_NAME}'"
+        return TierIo(f"{self.directory} has no ownership marker. Check the URL. To use the prefix as it is, run: {remedy}")
+
+    def walk(self, prefix: str | None = None) -> Iterator[str]:
+        yield from () if prefix else list(self.staged)
+        with self._request("listing"):
+            for page in self._s3.list(prefix, chunk_size=1_000):
+                yield from (each["path"] for each in page)
+
+    def size(self, name: str) -> int:
+        with self._finding(name), self._request("reading", name):
+            return self._s3.head(name)["size"]
+
+    def exists(self, name: str) -> bool:
+        with suppress(TierLost), self._request("reading", name):
+            return bool(self._s3.head(name))
+        return False
+
+    def start(self, name: str, length: int) -> tuple[bytes, int]:
+        with self._finding(name), self._request("reading", name):
+            response = self._s3.get(name, options={"range": (0, length)})
+            size = response.meta["size"]
+            return bytes(response.bytes()), size
+
+    @contextmanager
+    def opened(self, name: str) -> Iterator[Callable[[int, int], bytes]]:
+        with self._finding(f"reading {name}"):
+            yield partial(self._read, name)
+
+    def _read(self, name: str, offset: int, length: int) -> bytes:
+        if file := self.staged.get(name):
+            file.seek(offset)
+            return file.read(length)
+        data = bytearray(length)
+
+        def fill(at: int) -> None:  # in small pieces, because each thread's allocator retains its peak
+            end = min(at + RANGE_BYTES, length)
+            for piece in self._s3.get(name, options={"range": (offset + at, offset + end)}).stream(min_chunk_size=256 << 10):
+                memoryview(data)[at : at + len(piece)] = piece
+                at += len(piece)
+            if at != end:
+                raise TierCorrupt(f"{name} is truncated at byte {offset + at}")
+
+        with self._request("reading", name):
+            list(parallel(fill, range(0, length, RANGE_BYTES)))
+        return cast(bytes, data)
+
+    def create(self, name: str, size: int) -> None:
+        self.vouch()
+        self.staged[name] = SpooledTemporaryFile(STAGED_BYTES if size <= STAGED_BYTES else 1)  # noqa: SIM115  see `discard`
+
+    def write(self, name: str, offset: int, buffers: Sequence[memoryview]) -> None:
+        with mapping(f"staging {name} in TMPDIR"):
+            self.staged[name].seek(offset)
+            self.staged[name].writelines(buffers)
+
+    def sync(self, name: str = "") -> None:
+        """A completed upload is durable."""
+
+    sync_directory = sync
+
+    def rename(self, old: str, new: str) -> None:
+        with mapping(f"staging {old} in TMPDIR"):
+            self.staged[old].seek(0)
+        self.put(new, self.staged[old])
+        self.discard(old)
+
+    def put(self, name: str, content: bytes | IO[bytes] = b"") -> None:
+        with self._request("writing", name):
+            self._s3.put(name, content, chunk_size=2 * RANGE_BYTES, max_concurrency=PARALLEL // 2)
+
+    def remove(self, name: str) -> bool:
+        with self._request("deleting", name), suppress(FileNotFoundError):
+            self._s3.delete(name)
+        return True
+
+    def discard(self, name: str) -> None:
+        if file := self.staged.pop(name, None):
+            with suppress(OSError):
+                file.close()
+
+    def close(self) -> None:
+        for name in list(self.staged):
+            self.discard(name)
