@@ -55,6 +55,8 @@ class InstanceCloned:
     job: int
     copy: CopyId
     manifest: bytes
+    checksums: tuple[int, ...] = ()
+    """Of each block, if the source is a shared store. Without them, the first reads each load the whole group."""
 
 
 @define

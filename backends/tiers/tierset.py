@@ -89,7 +89,7 @@ class TierSet:
                 raise TierCorrupt(f"{work.instance.copy} does not match its manifest")
             return InstanceVerified(work.job, work.instance.copy, found)
         if isinstance(work, CloneInstance):
-            return InstanceCloned(work.job, work.target.copy, self._clone(work))
+            return self._clone(work)
         if isinstance(work, ReleaseInstance):
             tier = self.tier_of(work.instance)
             if work.term and isinstance(tier, FencedStore):
@@ -109,7 +109,7 @@ class TierSet:
         page, more, objects = store.page(work.page, work.sought)
         return StoreListed(work.job, work.store, objects, _whole(store, work.sought), page, more)
 
-    def _clone(self, work: CloneInstance) -> bytes:
+    def _clone(self, work: CloneInstance) -> InstanceCloned:
         """Source to target in pieces, then verify the target. CORRUPT and LOST speak of the source alone: a target that does
         not turn out well is FAILED or NO_SPACE, and is released here if this clone began it."""
         source, target, spec = self.tier_of(work.source), self.tier_of(work.target), work.spec
@@ -140,7 +140,7 @@ class TierSet:
             if begun:
                 self._give_up(target, work.target, error)
             raise
-        return found
+        return InstanceCloned(work.job, work.target.copy, found, tuple(checksums) if work.source.place else ())
 
     def _give_up(self, target: ByteTier, instance: Instance, cause: TierError) -> None:
         try:

@@ -161,7 +161,7 @@ def cloned(turn: Turn, work: Work, event: InstanceCloned) -> None:
         _done(turn, job)
         del turn.state.copies[work.copy]
     elif job is not None:
-        become_verified(turn, copy, event.manifest)
+        become_verified(turn, evolve(copy, checksums=event.checksums), event.manifest)
         _done(turn, job)
     _settle_touched(turn, work)
 

@@ -83,7 +83,7 @@ def test_a_group_goes_through_all_tiers_and_comes_back(make: Callable[..., Work]
     listed = do(work, ListStore(8, STORE, (away, c)))
     assert listed == StoreListed(8, STORE, (away,), (whole(away, one),)), "what is sought and there says what it is"
     fetch = CloneInstance(9, at(away, Tier.REMOTE_SSD), at(c, Tier.DRAM, ((5, 1), (3, 1))), spec, one.manifest)
-    assert do(work, fetch) == InstanceCloned(9, c, one.manifest)
+    assert do(work, fetch) == InstanceCloned(9, c, one.manifest, one.checksums)
     loaded = do(work, LoadBlocks(10, at(c, Tier.DRAM, ((5, 1), (3, 1))), spec, (1, 0)))
     assert isinstance(loaded, BlocksLoaded)
     assert (loaded.job, loaded.copy, loaded.checksums) == (10, c, (one.checksums[1], one.checksums[0]))

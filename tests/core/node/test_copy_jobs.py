@@ -1,6 +1,7 @@
 """Copy jobs: fetches from nodes and stores, spills to stores. Each ends once, and late work is cleared away."""
 
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from attrs import evolve
@@ -186,6 +187,18 @@ def test_a_copy_comes_back_from_a_store(world: NodeWorld) -> None:
     assert world.work(LoadBlocks).blocks == (1,)
     world.order(evolve(fetch, copy=C3, source=NodeName("no")))
     assert world.facts()[-1] == CopyFailed(C3, Reason.FAILED)
+
+
+def test_the_first_read_of_a_copy_from_a_store_loads_only_its_blocks(world: NodeWorld) -> None:
+    world.put(C9, "a")
+    world.order(orders.Spill(C2, spec_of("a"), manifest_of("a"), C9, STORE, 5_000))
+    world.complete_all()
+    world.order(orders.Fetch(C1, spec_of("a"), manifest_of("a"), C2, STORE, Peer(""), Tier.DRAM, 5_000))
+    step, checksums = world.step, world.node.state.copies[C9].checksums
+    with patch.object(world, "step", lambda cloned: step(evolve(cloned, checksums=checksums))):
+        world.complete(world.work(CloneInstance))
+    world.step(read_of(C1, 1))
+    assert world.work(LoadBlocks).blocks == (1,)
 
 
 # ---- spilling ------------------------------------------------------------------------------------------------
