@@ -60,6 +60,7 @@ _PURGES: Final[dict[Action, int]] = {purge: 1, t.crash_directory: 1, t.pause_nod
 _DEVICES: Final[dict[Action, int]] = {t.device_fails: 8, t.slow_work: 3, t.tier_fails: 4, t.crash_node: 2}
 
 _HOT: Final[dict[Action, int]] = {hot_spot: 6, t.crash_directory: 1, t.crash_node: 2, t.cut: 2}
+_HOT_SHAPE: Final = {"nodes": 3, "dram": 16, "quota": 60, "balance_mib_per_s": 1}
 
 PROFILES: Final[dict[str, Profile]] = {
     each.name: each
@@ -73,7 +74,7 @@ PROFILES: Final[dict[str, Profile]] = {
         Profile("tiers", "failed or slow I/O, full tiers, corruption, data loss", _TIERS, {"wire": _QUIET, "bite": 1}),
         Profile("devices", "exhausted, slow or lost device memory", _DEVICES, {"wire": _QUIET, "hbm": 6}),
         Profile("purges", "purges, with diskless nodes and directory", _PURGES, {"wire": _QUIET, "memory": True, "ssd": 0}),
-        Profile("hot", "hot spots, with crashes and partitions", _HOT, {"nodes": 3, "dram": 16, "balance_mib_per_s": 1}),
+        Profile("hot", "hot spots, with crashes and partitions", _HOT, _HOT_SHAPE),
         Profile("storm", "all faults except device faults", t.FAULTS, {"wire": STORMS[1], "drift": True}),
         Profile("shipped", "all faults, with default settings", t.FAULTS, {"wire": STORMS[1], "shipped": True}),
         Profile("mixed", "chosen by the seed: network faults only, a few of every kind, or many", t.FAULTS, by_seed=True),

@@ -66,10 +66,10 @@ def chains(state: DirectoryState, groups: Iterable[GroupId], kind: int) -> list[
     """The groups that are read at least once a second and their rates, as chains, the heaviest first. A much hotter parent,
     such as a system prompt, belongs to another chain."""
     rates = {group: found for group in groups if (found := rate(state, group, kind)) >= ONCE_A_SECOND}
-    successor: dict[GroupId | None, GroupId] = {}
+    successor: dict[GroupId, GroupId] = {}
     for group, own in rates.items():
         parent = state.groups[group].spec.parent
-        if parent in rates and 2 * rates[parent] <= 3 * own:
+        if parent and parent in rates and 2 * rates[parent] <= 3 * own:
             successor[parent] = group
     followers, result = set(successor.values()), []
     for head in [group for group in rates if group not in followers]:
