@@ -280,7 +280,8 @@ def _refused(turn: Turn, record: CallRecord, news: News, refusal: Refusal) -> No
     elif reason == "NotSealed" and op.policy in PATIENT:
         _await(turn, record, "readable", NO_COPY)
     elif reason in BRING_LATER and record.step == "bring":
-        sleep(turn, record, refusal.retry_after_ms, refusal)
+        slow = Refusal("DeadlineReached", "a node is still fetching the group from its shared store: see `pinfold status`")
+        sleep(turn, record, refusal.retry_after_ms, slow if reason == "AlreadyThere" else refusal)
     elif reason in ("UnknownGroup", "Unreadable") and record.rotten is not None:
         give_up(turn, record, record.rotten)
     else:
