@@ -73,7 +73,8 @@ class Found:
 
     def event(self, tier: Tier, *, compared: bool = True) -> InstanceFound:
         """Return the event that reports this instance to the node state machine at startup."""
-        return InstanceFound(self.copy, self.spec, self.manifest, tier, compared)
+        is_read_in_parts = len(self.checksums) > 1 and self.spec.size_bytes > 1 << 20
+        return InstanceFound(self.copy, self.spec, self.manifest, tier, compared, self.checksums if is_read_in_parts else ())
 
 
 @define(frozen=True)

@@ -132,6 +132,8 @@ class InstanceFound:
     manifest: bytes
     tier: Tier
     compared: bool = True
+    checksums: tuple[int, ...] = ()
+    """Of each block. Without them, the first reads each load the whole group."""
 
 
 @define

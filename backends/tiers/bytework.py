@@ -10,6 +10,7 @@ What a tier raises becomes `WorkFailed`. Anything else that is raised is a bug o
 from __future__ import annotations
 
 import os
+from bisect import insort
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping
 from operator import attrgetter
@@ -106,7 +107,8 @@ class _Lane:
     """Work that has worker threads of its own, which start with its first job."""
 
     bell: Gate
-    ready: deque[_Job] = field(factory=deque)
+    ready: list[_Job] = field(factory=list)
+    """In order of deadline."""
     is_started: bool = False
 
 
@@ -199,7 +201,10 @@ class ThreadedByteWork:
                 line = self._lines.setdefault(copy, deque())
                 job.behind += bool(line)
                 for earlier in line:  # priority inheritance
-                    earlier.due_ns, earlier.is_bulk = min(earlier.due_ns, job.due_ns), earlier.is_bulk and job.is_bulk
+                    earlier.is_bulk &= job.is_bulk
+                    if job.due_ns < earlier.due_ns:
+                        earlier.due_ns = job.due_ns
+                        earlier.lane.ready.sort(key=_DUE)
                 line.append(job)
             if job.behind:
                 return
@@ -287,7 +292,7 @@ class ThreadedByteWork:
 
     def _enqueue(self, job: _Job) -> None:
         lane = job.lane
-        lane.ready.append(job)
+        insort(lane.ready, job, key=_DUE)
         lane.bell.notify()
         if not lane.is_started:
             lane.is_started = True
@@ -304,7 +309,7 @@ class ThreadedByteWork:
                     lane.bell.wait()
                 if self._closing:
                     return
-                first, *others = sorted(lane.ready, key=_DUE)
+                first, *others = lane.ready[: 2 * RUN_JOBS]
                 if first.is_bulk and self._lanes["", True].ready and monotonic_ns() < first.due_ns:
                     lane.bell.wait(YIELD_S)
                     continue

@@ -123,10 +123,10 @@ def instance_found(turn: Turn, event: events.InstanceFound) -> None:
         turn.put(evolve(copy, places=places))
         freeing.settle(turn, event.copy)
         return
-    copy = turn.put(Copy(event.copy, event.spec, Condition.VERIFIED, (place,), event.manifest))
+    copy = turn.put(Copy(event.copy, event.spec, Condition.VERIFIED, (place,), event.manifest, checksums=event.checksums))
     turn.set_place(copy, evolve(place, stage=Stage.VERIFIED))
     if not event.compared:
-        state.uncompared[copy.id] = False
+        state.uncompared[copy.id] = bool(event.checksums)
 
 
 def instance_unread(turn: Turn, event: events.InstanceUnread) -> None:

@@ -3,10 +3,12 @@
 import pytest
 from attrs import evolve
 
+from pinfold.backends.tier import Found
 from pinfold.core import events, orders, reports, requests
 from pinfold.core.effects import LoadBlocks, ReleaseInstance
-from pinfold.core.ids import NO_COPY, CopyId, NodeName, Peer, Reason, Tier
+from pinfold.core.ids import NO_COPY, CopyId, NodeName, Peer, Reason, Tier, manifest_hash
 from pinfold.core.node import links
+from pinfold.core.node.state import TierRoom
 from pinfold.core.reports import Condition, CopyFailed, CopyLost, Freed, Heartbeat, Inventory, Register, Sealed
 from tests.node_world import READER, NodeWorld, config_of, copy_id, manifest_of, read_of, spec_of
 
@@ -219,6 +221,16 @@ def test_what_only_headers_have_told_is_read_back_piece_by_piece() -> None:
     assert world.running(LoadBlocks) == []
     assert world.facts() == []
     assert [reply for _, reply in world.replies if isinstance(reply, requests.Blocks)] == [world.replies[-1][1]]
+
+
+def test_a_large_copy_is_read_in_parts_after_a_restart_and_still_scrubbed() -> None:
+    world = NodeWorld(config_of(tiers=(TierRoom(Tier.SSD, 4_096, slab=False),)))
+    spec = evolve(spec_of("a"), sizes=(1 << 20, 1 << 20))
+    large = Found(C1, spec, manifest_hash(spec.checksum, spec.sizes, (1, 2)), (1, 2))
+    world.step(large.event(Tier.SSD, compared=False))
+    world.register()
+    world.step(read_of(C1, 1))
+    assert [load.blocks for load in world.running(LoadBlocks)] == [(0, 1), (1,)]
 
 
 def test_rot_is_found_though_nobody_reads() -> None:
