@@ -685,9 +685,6 @@ class DirectoryConfig:
     """Eviction policy. `adaptive` and `ttl` use a group's TTL, `adaptive` and `cost` its priority, `cost` its recompute cost."""
     placement: str = AFFINITY
     """Placement policy, which chooses the node for a new copy."""
-    balance_mib_per_s: int = 32
-    """Read traffic above which a node that is busier than the others has chains replicated or moved. A read counts as at least
-    256 KiB, and shared-memory reads do not count. 0 disables balancing."""
     high: int = 990
     """High watermark, in thousandths of capacity: eviction starts above it."""
     low: int = 985
@@ -708,6 +705,9 @@ class DirectoryConfig:
     """`cost` policy: eviction score subtracted per unit of `priority`."""
     weight_replicas: int = 1_000
     """`cost` policy: eviction score subtracted per replica."""
+    balance_mib_per_s: int = 32
+    """Read traffic above which a node that is busier than the others has chains replicated or moved. A read counts as at least
+    256 KiB, and shared-memory reads do not count. 0 disables balancing."""
 
     @property
     def weights(self) -> Weights:
