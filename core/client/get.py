@@ -232,6 +232,9 @@ def hear(turn: Turn, record: CallRecord, news: News) -> None:
         _pinned(turn, record, answer)
     elif isinstance(answer, a.ReplicaAccepted):
         _await(turn, turn.update(record, attempt=record.attempt + 1), "readable", answer.copy)
+    elif isinstance(answer, a.Awaited) and answer.outcome == "readable" and news.message.copy != NO_COPY:
+        # The store works. Read at once: other loads may evict the replica, and that must not use up the attempts.
+        find(turn, record if record.rotten else turn.update(record, attempt=0))
     elif isinstance(answer, a.Awaited):
         sleep(turn, record)
     else:
@@ -251,7 +254,7 @@ def _located(turn: Turn, record: CallRecord, route: a.Route) -> None:
 
 def bring(turn: Turn, record: CallRecord, route: a.Route) -> None:
     """The group lies in a store, where nobody answers reads: bring a replica to the near node, or to one that the directory
-    chooses. The store keeps the group, so the node may die or need the room. An accepted replica costs an attempt; until there is
+    chooses. The store keeps the group, so the node may die or need the room. A failed load costs an attempt; until there is
     room for one, the deadline bounds it."""
     op = record.op
     assert isinstance(op, GetGroup)
@@ -298,4 +301,3 @@ def _await(turn: Turn, record: CallRecord, want: str, copy: CopyId) -> None:
 def wake(turn: Turn, record: CallRecord) -> None:
     """The pause is over."""
     find(turn, record)
-

@@ -88,8 +88,8 @@ def test_reads_that_begin_together_ask_for_their_routes_together() -> None:
 
 
 @pytest.mark.parametrize(
-    ("state", "reason"), [(-1, "UnknownGroup"), (State.WRITING, "NotSealed"), (State.EVICTING, "Unreadable"), (State.LOCAL,
-    "Unreadable")]
+    ("state", "reason"),
+    [(-1, "UnknownGroup"), (State.WRITING, "NotSealed"), (State.EVICTING, "Unreadable"), (State.LOCAL, "Unreadable")],
 )
 def test_what_is_not_there_is_refused_with_its_reason(state: int, reason: str) -> None:
     s = Script()
@@ -290,6 +290,24 @@ def test_a_group_in_a_store_is_brought_to_the_near_node_first() -> None:
     s.routed(PUT, copy=CopyId(0, 8, 0), revision=9)
     s.step(blocks_of(s.take(r.Read), PUT))
     assert isinstance(s.replies["x"], Done)
+
+
+@pytest.mark.parametrize("outcome", ["readable", "gone"])
+def test_only_failed_loads_from_a_store_use_up_the_attempts(outcome: str) -> None:
+    s = Script()
+    s.call("x", GetGroup(G))
+    s.routed(PUT, address=Peer(""))
+    s.open()
+    for revision in range(8, 7 + s.client.config.route_attempts):
+        s.answer(s.body(c.Replicate), a.ReplicaAccepted(G, CopyId(0, revision, 0), revision))
+        s.tell(s.take(c.Await).token, a.Awaited(G, outcome, 1, revision, Reason.NONE), revision=revision)
+        if outcome == "gone":
+            s.pass_ms(100)
+        s.routed(PUT, address=Peer(""), revision=revision)
+    if outcome == "gone":
+        assert s.failed("x") == "AttemptsUsed"
+    else:
+        assert s.body(c.Replicate).body.group == G
 
 
 def test_a_pin_on_a_group_in_a_store_is_released_before_it_is_brought() -> None:
