@@ -16,6 +16,7 @@ from .steps import REPLICATING_MAX, await_end, finish, give_up, let_go, refusal_
 from .wire import News, Turn
 
 TEMPORARY: Final = frozenset({"NoSpace", "MoveInProgress"})
+CAUSES: Final = {"AlreadyThere": "the directory must be upgraded first", "UnknownGroup": "it was evicted or lost in the meantime"}
 
 
 def start(turn: Turn, record: CallRecord, stored: Done) -> None:
@@ -46,7 +47,7 @@ def hear(turn: Turn, record: CallRecord, stored: Done, news: News) -> None:
         (sleep if answer.outcome == "gone" else request)(turn, record)
     else:
         refusal = refusal_of(answer)
-        why = "the directory must be upgraded first" if refusal.reason == "AlreadyThere" else refusal.detail
+        why = CAUSES.get(refusal.reason, refusal.detail)
         told = evolve(refusal, detail=f"the group was stored, but not all its copies: {why}")
         if refusal.reason in TEMPORARY or (goes_on(refusal) and record.hold is None):
             sleep(turn, record, refusal.retry_after_ms, told)

@@ -6,7 +6,7 @@ from ..answers import ItemAnswer, ReplicaAccepted
 from ..commands import Replicate
 from ..errors import Refusal
 from ..ids import FREEING, INCOMING
-from . import capacity, health, moving, placement, ranking
+from . import capacity, health, moving, placement, quotas, ranking
 from .rows import is_readable
 from .turn import Turn
 
@@ -25,6 +25,8 @@ def replicate(turn: Turn, body: Replicate) -> ItemAnswer | Refusal:
         if copy.role is INCOMING:
             return ReplicaAccepted(group.id, copy.id, turn.next_revision())
     slots, parent = group.spec.slots, group.spec.parent
+    if 0 < quotas.quota_of(turn.config, group.spec.key.tenant, state.tenants) * turn.config.high < body.copies * slots * 1_000:
+        return Refusal("TooLarge", f"{body.copies} copies would fill the tenant's quota", check="quota")
     avoid = (*[copy.node for copy in readable], *health.cut_off_from(state, readable[0].node))
     available = len(readable) + len([name for name in capacity.everywhere(turn, slots, placement.NONE) if name not in avoid])
     if available < body.copies:

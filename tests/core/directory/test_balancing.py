@@ -163,3 +163,10 @@ def test_too_few_nodes_fail_at_once_and_release_the_pin():
     assert len(cluster.state.pinned) == 1
     with pytest.raises(ValueError, match="copies must be 1 to 8"):
         calls.put(key, [b"x"], copies=0)
+
+
+def test_copies_that_exceed_the_quota_do_not_evict_the_first():
+    cluster = EngineCluster(dict.fromkeys(NODES, 20), quotas=(("tenant", 2),))
+    failed = cluster.call(ENGINE, calls.put(keys_of("a")[0], [b"x"], copies=3).op)
+    cluster.advance(100)
+    assert (failed.refusal.reason, cluster.usable("a")) == ("TooLarge", 1)
