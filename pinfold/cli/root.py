@@ -54,7 +54,7 @@ class Lazy(click.Group):
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command:
         home = HOMES.get(cmd_name := cmd_name.lower())
         if home is None:
-            near = get_close_matches(cmd_name, HOMES, 1)
+            near = ["evict"] if cmd_name in ("purge", "delete", "rm") else get_close_matches(cmd_name, HOMES, 1)
             hint = f"; did you mean {near[0]!r}?" if near else " (see 'pinfold --help')"
             raise click.UsageError(f"unknown command {cmd_name!r}{hint}", ctx)
         commands: dict[str, click.Command] = {each.name or "": each for each in import_module(f".{home}", __package__).COMMANDS}

@@ -222,7 +222,7 @@ class _Parsed(_ParamType):
         if not isinstance(value, str):
             return value
         try:
-            return self._parse(value.strip().lower())
+            return self._parse(value.strip())
         except ValueError as error:
             cause = getattr(error, "cause", "")
             self.fail(f"{value[:80]!r} is not a valid {self.name}{cause}; example: {self._example}", param, ctx)
@@ -236,7 +236,7 @@ def _group(text: str) -> GroupId:
 
 
 def _triple(letter: str, text: str) -> tuple[int, int, int]:
-    cell, _, text = text.rpartition("/")
+    cell, _, text = text.lower().rpartition("/")
     match = re.fullmatch(letter + r"(\d{1,18})\.(\d{1,18})\.(\d{1,18})", text)
     if match is None:
         raise ValueError
@@ -261,7 +261,7 @@ def size(text: str) -> int:
 
 
 def _rate(text: str) -> int:
-    amount = text.strip().removesuffix("/s")
+    amount = re.sub(r"(?i)\s*(/\s*s(ec)?|ps)$", "", text)
     if re.search("[KMGTkmgt]b$", amount):  # 10Gb/s usually means bits
         raise ValueError
     return size(amount)

@@ -127,7 +127,7 @@ def config_of(endpoints: str | Sequence[str], identity: str, token: str, values:
     known = [each.name for each in attrs.fields(ClientConfig) if each.name not in FILLED_IN] + OWN
     for name, value in values.items():
         if name not in known:
-            close = get_close_matches(name, known, 1)
+            close = ["home"] if name == "cell" else get_close_matches(name, known, 1)
             raise TypeError(f"unknown setting {name!r}" + (f"; did you mean {close[0]!r}?" if close else ""))
         limit = LIMITS.get(name)
         if limit is not None and not isinstance(value, type(limit.default)):

@@ -9,7 +9,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Final
+from typing import Final, cast
 
 from attrs import define
 
@@ -112,6 +112,8 @@ def advise(
         raise ValueError(f"unknown policy {policy!r}: choose one of {', '.join(POLICIES)}")
     if decode_tokens < 0:
         raise ValueError(f"decode_tokens must not be negative, got {decode_tokens}")
+    if not isinstance(cast(object, current), str):
+        raise TypeError(f"current takes a worker's name, not {current!r}")
     if not workers:
         return []
 

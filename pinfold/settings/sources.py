@@ -227,8 +227,9 @@ class _Gathered:
             name, _, rest = part.partition("=")
             rest, compressed = re.subn(r"(?i),\s*zstd$", "", rest)
             path, _, capacity = rest.partition(",")
-            if not name or not path:
-                raise ConfigError(f"{origin}: a store is written as name=path or name=path,capacity, not {part!r}")
+            if not name or not path or re.search(r"(?i)[a-z]\s*,", capacity):
+                forms = "name=path or name=path,capacity or name=path,capacity,zstd"
+                raise ConfigError(f"{origin}: a store is written as {forms}, not {part!r}")
             table = {"path": path, "capacity": capacity, "compression": "zstd" if compressed else ""}
             self.store(name.strip(), {key: value for key, value in table.items() if value}, origin, text=True)
 

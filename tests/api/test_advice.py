@@ -170,3 +170,9 @@ def test_a_long_decode_outweighs_a_cached_prompt() -> None:
     chain = [GroupId(b"1")]
     workers = [Worker("warm", has=chain, token_ms=11), Worker("fast", token_ms=10)]
     assert [advise(chain, workers, {}, decode_tokens=n)[0].worker for n in (10, 100)] == ["warm", "fast"]
+
+
+def test_the_current_worker_is_given_by_name() -> None:
+    worker: Any = Worker("w")
+    with pytest.raises(TypeError, match="worker's name"):
+        advise([], [worker], {}, current=worker)

@@ -258,6 +258,8 @@ def test_the_cell_list_is_read_as_editors_save_it(tmp_path, encoding):
 
 
 def test_bad_options_are_refused(fleet, tmp_path):
+    with pytest.raises(TypeError, match="did you mean 'home'"):
+        connect(fleet.endpoint, cell="c1")
     listed, plain = fleet.endpoint, fleet.cells["c1"].endpoint
     for endpoint, options, message in (
         (listed, {"home": "c3"}, "unknown cell"), (plain, {"home": "c1"}, "need a cell list"), (f"{listed},{plain}", {}, "NAME="),

@@ -274,6 +274,7 @@ def test_only_an_admin_sets_limits_and_the_servers_enforce_them(locked: Locked, 
     make_key(locked.folder, "client:slow")
     cli("other", "--priority", "High")
     assert "read 100B/s, write 10B/s" in cli("slow", "--read", "100B/s", "--write", "10B", "--priority", "low").out
+    assert "read 953.7MiB/s, write 1.9MiB/s" in cli("other", "--read", "1GB/s", "--write", "2 MBps").out
     assert "not bits" in cli("slow", "--read", "10Gb/s", code=2).err
     assert "no tenant given" in cli("--requests", "1", code=2).err
     with locked.connect("client:slow") as cache:

@@ -40,6 +40,9 @@ def bare(capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp
 @pytest.mark.parametrize(
     ("arguments", "expected"),
     [
+        (("purge",), "did you mean 'evict'?"),
+        (("limits", "t", "--read", "1Gbps"), "not bits"),
+        (("up", "--store", "cold=x,1G,gzip"), "name=path,capacity,zstd"),
         (("statt",), "unknown command 'statt'; did you mean 'stat'?"),
         (("ls", "--limt", "3"), "--limt"),
         (("stat",), "GROUP"),
