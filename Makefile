@@ -158,10 +158,15 @@ reference: $(STAMP)
 
 # Build the site in build/site. Fails on an unlisted page or a broken link. Includes the playground if `make play` has run.
 MERMAID := 12.4.1
-docs: $(VENV)/.docs build/mermaid-$(MERMAID).tgz
+LUNR := 2.3.9
+docs: $(VENV)/.docs build/mermaid-$(MERMAID).tgz build/lunr-$(LUNR).tgz
 	$(BIN)/python docs/site.py
 	tar -xzf build/mermaid-$(MERMAID).tgz -C build/pages --strip-components=2 package/dist/mermaid.min.js
 	$(BIN)/zensical build --clean --strict
+	tar -xzOf build/lunr-$(LUNR).tgz package/lunr.min.js | cat - docs/search.js > "$$(ls build/site/assets/javascripts/workers/search.*.js)"
+
+build/lunr-$(LUNR).tgz:
+	mkdir -p build && npm pack --silent --pack-destination build lunr@$(LUNR)
 
 # The site serves Mermaid itself, so that diagrams render offline.
 build/mermaid-$(MERMAID).tgz:
