@@ -32,7 +32,7 @@ def curves(requests: list[TraceRequest]) -> dict[int, list[tuple[int | None, flo
             cache = replay(chains, size, capacity)
             points.append((capacity, round(cache.hit_blocks / cache.blocks, 6)))
         found[size] = points
-        say(f"  {size:2} blocks a group")
+        say(f"  {size:2} blocks per group")
     return found
 
 
@@ -46,7 +46,7 @@ def check(requests: list[TraceRequest]) -> list[tuple[str, int]]:
         got = (run.tally.hit_blocks, run.evictions)
         assert run.ok, run.problems
         assert got == (wanted.hit_blocks, wanted.evictions), (size, capacity, got, wanted.hit_blocks, wanted.evictions)
-        found.append((f"{size} a group, {told(capacity)} blocks", wanted.hit_blocks))
+        found.append((f"{size} per group, {told(capacity)} blocks", wanted.hit_blocks))
     return found
 
 
@@ -56,8 +56,8 @@ def told(capacity: int | None) -> str:
 
 def run(_size: Size) -> Found:
     found = Found(
-        "LRU among leaves, watermarks 950 and 900 per mille. A hit is a block in the longest run of whole groups, from the front "
-        "of the prompt, that is there when the request comes."
+        "LRU eviction of chain tails, with watermarks of 95% and 90%. A hit is a block in the longest prefix of whole groups "
+        "that is cached when the request arrives."
     )
     for file in FILES:
         try:
@@ -69,13 +69,13 @@ def run(_size: Size) -> Found:
         rates = curves(requests)
         blocks = sum(len(request.hash_ids) for request in requests)
         distinct = len(set().union(*(request.hash_ids for request in requests)))
-        caption = f"{file}: {len(requests):,} requests, {blocks:,} blocks, {distinct:,} different ones."
+        caption = f"{file}: {len(requests):,} requests, {blocks:,} blocks, {distinct:,} distinct blocks."
         found.charts.append(plot.hit_rate_curve(rates, caption))
         rows = [
             (told(capacity), *(f"{points[place][1] * 100:.2f} %" for points in rates.values()))
             for place, capacity in enumerate(CAPACITIES)
         ]
-        found.tables.append(Table(f"Hit rate, {file}", ("capacity, blocks", *(f"{size} a group" for size in rates)), rows))
-        title = f"Hits that machines and cache have counted alike, first {CHECKED_REQUESTS} requests"
+        found.tables.append(Table(f"Hit rate, {file}", ("capacity, blocks", *(f"{size} per group" for size in rates)), rows))
+        title = f"Cross-check: equal hits in pinfold and the reference model, first {CHECKED_REQUESTS} requests"
         found.tables.append(Table(title, ("", "blocks"), check(requests[:CHECKED_REQUESTS])))
     return found

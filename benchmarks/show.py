@@ -85,10 +85,10 @@ def page(sections: Mapping[str, Found], raw: str) -> str:
         charts = [*found.charts, *(_charts(found.lines) if found.lines else ())]
         parts += [f"<h2>{escape(name)}</h2><p>{escape(' '.join([found.about, *found.missing]))}</p>", plot.charts(charts)]
         promises = [(line.name, *_promises(line)) for line in found.lines]
-        tables = [plot.table("What is sure when a call has come back", ("", "ours", "peer"), promises)]
+        tables = [plot.table("Guarantees when a call returns", ("", "ours", "peer"), promises)]
         tables += [plot.table(table.title, table.head, [tuple(map(_cell, row)) for row in table.rows]) for table in found.tables]
         parts.append(f'<div class="tables">{"".join(tables)}</div>')
-    about = "Ours and the peer by turns, in short slices of one run: the ratios count, the rates are of one machine and one hour."
+    about = "Timed comparisons are interleaved in one run. Absolute speeds depend on the host; hit rates do not."
     return plot.page("Benchmarks", about, parts, raw)
 
 
