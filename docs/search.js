@@ -1,11 +1,12 @@
 // The site's search worker. `make docs` appends this file to lunr and puts both in place of the theme's worker, which has no
 // stemming, requires every word of a query and cannot rank guides above the specification.
 const [SETUP, READY, QUERY, RESULT] = [0, 1, 2, 3]; // the theme's message types
-const WEIGHTS = [
-  [/^(CHANGELOG|docs\/learn|docs\/tour|index.html#documentation)/, 0.3],
-  [/^specs\/(failure_model|glossary|simulator|explorer|history)/, 0.7],
-  [/^(specs|docs\/reference\/(python|testing))/, 0.4],
-  [/^(CONTRIBUTING|docs\/reference)/, 0.65],
+const WEIGHTS = [ // by URL; the first match counts
+  [/\/(CHANGELOG|docs\/learn|docs\/tour|index.html#documentation)/, 0.3],
+  [/\/specs\/(failure_model|glossary|simulator|explorer|history)/, 0.7],
+  [/\/(specs\/|docs\/reference\/(python|testing))/, 0.3],
+  [/\/(CONTRIBUTING|docs\/reference)/, 0.65],
+  [/\/docs\/(backends|workloads)/, 0.8],
   [/./, 1],
 ];
 // A query for one of these words also finds the manual's term.
@@ -13,6 +14,7 @@ const SYNONYMS = {
   directory: "master coordinator controller", kubernetes: "k8s", tls: "ssl mtls", authentication: "auth authorization rbac acl",
   memory: "ram", delete: "invalidate wipe erase", configuration: "config", maximum: "max", environment: "env",
   asyncio: "async", tenant: "tenancy multitenancy", disk: "drive", docker: "podman", error: "exception", failure: "outage",
+  performance: "benchmark throughput speed qps", upgrade: "update", group: "entry", folder: "dir", deploy: "setup", set: "configure enable",
 };
 const stem = (word) => lunr.stemmer(new lunr.Token(word)).toString();
 const aliases = new Map(Object.entries(SYNONYMS).flatMap(([term, words]) => words.split(" ").map((word) => [stem(word), stem(term)])));
@@ -52,17 +54,18 @@ function search(input) {
     for (const { ref, score, matchData } of lookup(token.toString())) {
       if (!found.has(ref)) found.set(ref, { id: Number(ref), scores: new Map(), title: new Map(), text: new Map() });
       const hit = found.get(ref);
-      hit.scores.set(word, Math.max(score, hit.scores.get(word) ?? 0));
+      const exact = lunr.tokenizer(sections[hit.id].title).some(({ str }) => str.startsWith(token.str)) ? 1.3 : 1;
+      hit.scores.set(word, Math.max(score * exact, hit.scores.get(word) ?? 0));
       for (const fields of Object.values(matchData.metadata))
         for (const field of ["title", "text"])
           for (const [start, length] of fields[field]?.position ?? []) hit[field].set(start, { start, end: start + length, value: length, word });
     }
   });
-  return [...found.values()].map(rank).sort((a, b) => b.score - a.score).slice(0, 30);
+  return [...found.values()].map((hit) => rank(hit, input.trim().toLowerCase())).sort((a, b) => b.score - a.score).slice(0, 30);
 }
 
-// Prefers guides, sections with more of the words, and words that stand together.
-function rank(hit) {
+// Prefers guides, sections with more of the words, words that stand together, and headings that contain the whole query.
+function rank(hit, query) {
   let phrase = 1;
   const matches = ["title", "text"].map((field) => {
     let ranges = [...hit[field].values()].sort((a, b) => a.start - b.start);
@@ -70,6 +73,7 @@ function rank(hit) {
     if (pair >= 0) [phrase, ranges] = [2, ranges.slice(pair)]; // the excerpt starts at the first range
     return { field, value: { highlight: { ranges } } };
   });
+  if (/[^a-z0-9]/.test(query) && sections[hit.id].title.toLowerCase().includes(query)) phrase = query.includes("_") ? 8 : 3;
   const [, weight] = WEIGHTS.find(([pages]) => pages.test(sections[hit.id].location));
   const sum = [...hit.scores.values()].reduce((a, b) => a + b);
   return { id: hit.id, matches, score: sum * weight * phrase * hit.scores.size ** 2 };

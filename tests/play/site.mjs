@@ -22,6 +22,14 @@ try {
   await page.goto(`${address}docs/learn/3_holds.html`);
   await page.click("article summary");
   seen.answer = await page.innerText("article details");
+  await page.click(".md-search__button");
+  seen.search = {};
+  for (const query of ["how do I rotate keys", "k8s", "replication", "sytemd"]) {
+    await page.fill("input[role=combobox]", "");
+    await page.waitForSelector("a[role=option]", { state: "detached" });
+    await page.fill("input[role=combobox]", query);
+    seen.search[query] = await page.locator("a[role=option]").first().evaluate((link) => link.hash);
+  }
 } finally {
   await browser.close();
 }

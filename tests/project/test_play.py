@@ -106,5 +106,9 @@ def test_site_renders_diagrams_and_lesson_answers_offline(address):
     assert seen["errors"] == []
     pages = ("docs/architecture", "specs/lifecycle")
     assert seen["diagrams"] == {page: (ROOT / f"{page}.md").read_text().count("```mermaid") for page in pages}
+    assert seen["search"] == {
+        "how do I rotate keys": "#rotate-a-key", "k8s": "#kubernetes",
+        "replication": "#replication-and-migration", "sytemd": "#systemd",
+    }
     assert "deferred" in seen["answer"]
     assert not {"`", "*"} & set(seen["answer"])
