@@ -19,6 +19,7 @@ nav:
   - Home: README.md
   - Guide:
       - docs/install.md
+      - docs/support.md
       - docs/architecture.md
       - docs/client.md
       - docs/gpu.md

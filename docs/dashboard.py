@@ -35,7 +35,7 @@ DEPLOY = Path(__file__).resolve().parent.parent / "deploy"
 SECONDS, KILLED, BACK = 600, 240, 420
 STEP = 5
 """Prometheus looks so often, in seconds."""
-VALUES = {"node.dram": "128MiB", "node.ssd": "256MiB", "directory.absent_limit": "1m"}
+VALUES = {"node.dram": "32MiB", "node.ssd": "64MiB", "directory.absent_limit": "1m"}
 """So small that it is full, and so hasty that groups are given up, in a few minutes."""
 UNITS = {
     "percentunit": (1, ""), "s": (1_000, "ms"), "bytes": (2**-20, "MiB"), "Bps": (2**-20, "MiB/s"), "ops": (1, "per second"),
@@ -48,6 +48,7 @@ def ask(endpoint: str, until: float) -> None:
     layout, blocks = pinfold.Layout(), [bytes(64 << 10)] * 8
     with pinfold.connect(endpoint) as cache:
         while time.monotonic() < until:
+            time.sleep(0.08)
             key = pinfold.Key("docs", "model", "1", layout, f"prompt {int(random.paretovariate(0.25)) % 10_000}", len(blocks))
             try:
                 cache.get_cache(key)
