@@ -70,10 +70,12 @@ function rank(hit, query) {
   const matches = ["title", "text"].map((field) => {
     let ranges = [...hit[field].values()].sort((a, b) => a.start - b.start);
     const pair = ranges.findIndex((a, n) => ranges[n + 1] && ranges[n + 1].word !== a.word && ranges[n + 1].start - a.end < 6);
-    if (pair >= 0) [phrase, ranges] = [2, ranges.slice(pair)]; // the excerpt starts at the first range
+    if (pair >= 0) [phrase, ranges] = [Math.max(phrase, field === "title" ? 2 : 1.6), ranges.slice(pair)]; // excerpts start there
     return { field, value: { highlight: { ranges } } };
   });
   if (/[^a-z0-9]/.test(query) && sections[hit.id].title.toLowerCase().includes(query)) phrase = query.includes("_") ? 8 : 3;
+  if (sections[hit.id].text.toLowerCase().includes(` <code>${query}</code> `) && /[._]/.test(query))
+    phrase *= /reference\/(configuration|metrics)/.test(sections[hit.id].location) ? 8 : 2; // a setting's or metric's own row
   const [, weight] = WEIGHTS.find(([pages]) => pages.test(sections[hit.id].location));
   const sum = [...hit.scores.values()].reduce((a, b) => a + b);
   return { id: hit.id, matches, score: sum * weight * phrase * hit.scores.size ** 2 };
