@@ -261,10 +261,9 @@ def size(text: str) -> int:
 
 
 def _rate(text: str) -> int:
-    amount = re.sub(r"(?i)\s*(/\s*s(ec)?|ps)$", "", text)
-    if re.search("[KMGTkmgt]b$", amount):  # 10Gb/s usually means bits
-        raise ValueError
-    return size(amount)
+    from ..settings.units import parse_rate
+
+    return parse_rate(text)
 
 
 DURATION = _Parsed("duration", duration, "200ms, 1s or 5m")

@@ -555,13 +555,13 @@ class Connection(Base):
         return self._run(calls.do(c.Drain(NodeName(node), on), a.DrainAccepted), timeout_ms)
 
     def set_limits(
-        self, tenant: str, *, read_bytes_per_s: int | None = None, write_bytes_per_s: int | None = None,
-        requests_per_s: int | None = None, priority: str | None = None, quota_bytes: int | None = None,
+        self, tenant: str, *, read_bytes_per_s: float | str | None = None, write_bytes_per_s: float | str | None = None,
+        requests_per_s: int | None = None, priority: str | None = None, quota_bytes: float | str | None = None,
         records: int | None = None, timeout_ms: int = 0,
     ) -> a.LimitsSet:  # fmt: skip
         """Change a tenant's limits, or with `*` the defaults. None keeps a limit, and 0 or "" removes it. `priority` is "high",
         "normal" or "low". `status().limits` lists them."""
-        body = c.SetLimits(tenant, read_bytes_per_s, write_bytes_per_s, requests_per_s, priority, quota_bytes, records)
+        body = calls.limits(tenant, read_bytes_per_s, write_bytes_per_s, requests_per_s, priority, quota_bytes, records)
         return self._run(calls.do(body, a.LimitsSet), timeout_ms)
 
     def purge(self, tenant: str, model: str = "", *, revision: str = "", timeout_ms: int = 0) -> a.PurgeAccepted:

@@ -37,6 +37,12 @@ class Worker:
     free_hbm_bytes: int | None = None
     hbm_bytes: int | None = None
 
+    def __attrs_post_init__(self) -> None:
+        for name in ("token_ms", "free_hbm_bytes", "hbm_bytes"):
+            value = getattr(self, name)
+            if isinstance(value, str) or not (value is None or value >= 0):
+                raise ValueError(f"{name} must be a non-negative number, got {value!r}")
+
 
 @define(frozen=True)
 class Costs:

@@ -369,11 +369,11 @@ class AsyncConnection(Base):
         return await self._run(calls.await_("drained", node=node), timeout_ms)
 
     async def set_limits(
-        self, tenant: str, *, read_bytes_per_s: int | None = None, write_bytes_per_s: int | None = None,
-        requests_per_s: int | None = None, priority: str | None = None, quota_bytes: int | None = None,
+        self, tenant: str, *, read_bytes_per_s: float | str | None = None, write_bytes_per_s: float | str | None = None,
+        requests_per_s: int | None = None, priority: str | None = None, quota_bytes: float | str | None = None,
         records: int | None = None, timeout_ms: int = 0,
     ) -> a.LimitsSet:  # fmt: skip
-        body = c.SetLimits(tenant, read_bytes_per_s, write_bytes_per_s, requests_per_s, priority, quota_bytes, records)
+        body = calls.limits(tenant, read_bytes_per_s, write_bytes_per_s, requests_per_s, priority, quota_bytes, records)
         return await self._run(calls.do(body, a.LimitsSet), timeout_ms)
 
     async def purge(self, tenant: str, model: str = "", *, revision: str = "", timeout_ms: int = 0) -> a.PurgeAccepted:

@@ -16,6 +16,7 @@ from ..core.errors import Refusal
 from ..core.evolve import evolve
 from ..core.ids import COPIES_MAX, NO_COPY, CopyId, GroupId, HoldId, Key, MovePolicy, NodeName, Peer, SessionId, Tier, group_id
 from ..core.requests import NodeStat, NodeStatus
+from ..settings.units import parse_rate, parse_size_bytes
 from .buffers import Target
 from .device import LocalDevice, choose_checksum, payload
 from .loop import CallFailed
@@ -109,6 +110,23 @@ def get(
         raise TypeError(f"`near` must be the name of one node, got {near!r}")
     wanted = GetGroup(id_of(group), policy, NodeName(near), tuple(map(index, blocks)), request, keep_pin)
     return Request(wanted, verified, heavy=True)
+
+
+def limits(
+    tenant: str, read: float | str | None, write: float | str | None, requests: int | None, priority: str | None,
+    quota: float | str | None, records: int | None,
+) -> c.SetLimits:  # fmt: skip
+    """Sizes and rates are whole numbers or text with a unit. Raises ValueError."""
+
+    def whole(value: float | str | None, parse: Callable[[str], int] = int) -> int | None:
+        if isinstance(value, str):
+            return parse(value)
+        if value is not None and value % 1:
+            raise ValueError(f"a limit must be a whole number, got {value!r}")
+        return None if value is None else int(value)
+
+    rates = whole(read, parse_rate), whole(write, parse_rate), whole(requests)
+    return c.SetLimits(tenant, *rates, priority, whole(quota, parse_size_bytes), whole(records))
 
 
 def get_into(group: Group, buffer: Any, near: str) -> Request[GotGroup]:

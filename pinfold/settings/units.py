@@ -82,6 +82,14 @@ def parse_size_bytes(text: str) -> int:
     return int(size)
 
 
+def parse_rate(text: str) -> int:
+    """Bytes per second, from a size with an optional `/s`. Raises ValueError."""
+    amount = re.sub(r"(?i)\s*(/\s*s(ec)?|ps)$", "", text.strip())
+    if re.search("[KMGTkmgt]b$", amount):
+        raise Unclear(text, "a rate such as 200MiB/s", "a lowercase b usually means bits; write B for bytes")
+    return parse_size_bytes(amount)
+
+
 def show_duration(ms: int) -> str:
     """The largest unit that divides it: `1500` is `1500ms`, `60000` is `1m`."""
     for unit in ("d", "h", "m", "s"):

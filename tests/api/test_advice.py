@@ -176,3 +176,10 @@ def test_the_current_worker_is_given_by_name() -> None:
     worker: Any = Worker("w")
     with pytest.raises(TypeError, match="worker's name"):
         advise([], [worker], {}, current=worker)
+
+
+@pytest.mark.parametrize("field", ["token_ms", "free_hbm_bytes", "hbm_bytes"])
+@pytest.mark.parametrize("value", ["8GiB", -1, float("nan")])
+def test_a_worker_refuses_invalid_numbers(field, value):
+    with pytest.raises(ValueError, match=field):
+        Worker("w", **{field: value})
