@@ -246,7 +246,7 @@ def test_a_record_begins_where_the_proofs_begin() -> None:
 
 
 def test_a_directory_gives_one_copy_id_per_revision() -> None:
-    """`Id` tells ids apart by revision alone; so no two copies of a directory may share one. The ordinal is always 0."""
+    """`Id` tells ids apart by revision alone; so no two copies of a directory may share one. Each takes the next revision."""
     made = [
         node
         for module in ("creating", "moving")
@@ -254,7 +254,7 @@ def test_a_directory_gives_one_copy_id_per_revision() -> None:
         if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id == "CopyId"
     ]
     assert len(made) == 2
-    assert all(isinstance(call.args[2], ast.Constant) and call.args[2].value == 0 for call in made)
+    assert [list(map(ast.unparse, call.args[1:])) for call in made] == [["turn.revision + 1", last] for last in ("0", "ordinal")]
 
 
 # ---- what rows look into -------------------------------------------------------------------------------------

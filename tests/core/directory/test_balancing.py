@@ -78,6 +78,13 @@ def test_a_tenant_sees_only_its_own_hot_chains(heated):
     assert [len(heat.hottest(turn)) for turn in turns] == [1, 0]
 
 
+def test_replicas_made_in_one_step_have_distinct_revisions(heated):
+    """The proofs tell copy IDs apart by revision alone."""
+    copies = heated.state.group_of
+    assert {copy.ordinal for copy in copies} == {0, 1}
+    assert len({copy.revision for copy in copies}) == len(copies)
+
+
 def test_replicas_stay_within_the_budget():
     cluster = full_cluster(range(20), balance_mib_per_s=4)
     read(cluster, range(20), 10, 4)

@@ -203,7 +203,7 @@ TESTED_ELSEWHERE = {
     "lease_save_ms", "repair_ms", "scan_ms", "backoff_ms", "backoff_ms_max", "retry_after_ms", "wait_ms_max", "eviction",
     "placement", "high", "low", "spill", "checks", "check_all_every", "session_lease_ms_min", "session_lease_ms_max",
     "name_chars_max", "housekeeping_items", "drain_moves_max", "spill_moves_max", "purges_max", "quotas", "unreadable_limit_ms",
-    "weight_size", "weight_coldness", "weight_recompute", "weight_priority", "weight_replicas",
+    "weight_size", "weight_coldness", "weight_recompute", "weight_priority", "weight_replicas", "balance_mib_per_s",
 }  # fmt: skip
 """Durations, marks, switches: test_housekeeping, test_membership, test_migration, test_purge, test_quotas, test_sessions, ..."""
 
