@@ -53,16 +53,16 @@ def run(size: Size) -> Found:
         near = stack.enter_context(pinfold.connect(cluster.endpoint))
         far = stack.enter_context(pinfold.connect(cluster.endpoint, make_wire=FarWire))
         near.put_cache(key, kept)
-        ways = [("from memory on the machine", from_cache(near)), ("from memory over TCP", from_cache(far))]
+        ways = [("Shared memory", from_cache(near)), ("DRAM over TCP", from_cache(far))]
         cold = stack.enter_context(pinfold.LocalCache("1MiB", "1GiB", Path(folder, "disk")))
         cold.put_cache(key, kept, tier=Tier.SSD)
-        ways.append(("from a disk, cold", from_cache(cold, lambda: forget(Path(folder, "disk")))))
+        ways.append(("SSD, cold", from_cache(cold, lambda: forget(Path(folder, "disk")))))
         if device != "cpu":
             hbm = stack.enter_context(pinfold.LocalCache("1MiB", hbm="1GiB", device=device))
             hbm.put_cache(key, kept, tier=Tier.HBM)
-            ways.append(("from the HBM tier", from_cache(hbm)))
+            ways.append(("HBM tier", from_cache(hbm)))
         for way, first_token in ways:
-            ours = Side(way, "verified", calls(first_token, size.slice_s))
+            ours = Side("pinfold", "verified", calls(first_token, size.slice_s))
             found.lines.append(compare(way, ours, Side("computed again", "", calls(again, size.slice_s)), size.rounds))
     return found
 

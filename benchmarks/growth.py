@@ -1,8 +1,8 @@
 """Do steps of the Directory grow with what it knows? Processor time of its steps, among few groups and among many.
 
 One node, one-block groups, invariants and collector off. `put`, `get`: the steps of a whole one, at batch 32. `full`: new groups
-push old ones out, and the node frees at once: the longest step, for each policy. `question`: one query or refusal.
-`over`: a session that holds everything, a node that has everything: the longest step from the end to the last consequence.
+push old ones out, and the node frees at once: the longest step, for each policy. `query`: one query or refusal.
+`event`: a session that holds everything, a node that has everything: the longest step from the end to the last consequence.
 `restart`: from the store on disk to a directory that answers.
 """
 
@@ -179,7 +179,7 @@ def measure(groups: int, churn: int, folder: str) -> dict[str, float]:
     gc.disable()
     before = resident()
     bench = Growing(groups, churn)
-    found: dict[str, float] = {"bytes a group": round((resident() - before) / groups)}
+    found: dict[str, float] = {"bytes per group": round((resident() - before) / groups)}
     found["restart, s"] = round(bench.restart_s(folder), 2)
     found |= {f"{kind}, us": figure for kind, figure in bench.steps_us().items()}
     some = next(iter(bench.directory.state.groups))
@@ -189,15 +189,18 @@ def measure(groups: int, churn: int, folder: str) -> dict[str, float]:
         "explain": lambda: bench.step(c.Explain(CLIENT, "", bench.session, c.Pin(some))),
         "describe": lambda: bench.step(c.Describe(CLIENT, "", some)),
         "status": lambda: bench.step(c.Status(CLIENT, "")),
-        "a page": lambda: bench.step(c.ListGroups(CLIENT, "", some)),
-        "a page of a node": lambda: bench.step(c.ListGroups(CLIENT, "", some, node=NODE)),
-        "a page of nobody": lambda: bench.step(c.ListGroups(CLIENT, "", some, tenant="nobody")),
+        "list": lambda: bench.step(c.ListGroups(CLIENT, "", some)),
+        "list by node": lambda: bench.step(c.ListGroups(CLIENT, "", some, node=NODE)),
+        "list without a match": lambda: bench.step(c.ListGroups(CLIENT, "", some, tenant="nobody")),
     }
-    found |= {f"question: {name}, ms": min(bench.longest_ms(ask) for _ in range(3)) for name, ask in questions.items()}
+    found |= {f"query: {name}, ms": min(bench.longest_ms(ask) for _ in range(3)) for name, ask in questions.items()}
     bench.let_go()
     found |= {f"full: {policy}, ms": bench.longest_ms(lambda policy=policy: bench.turn_over(policy)) for policy in POLICIES}
-    ends = {"inventory": bench.node_tells, "session": bench.session_ends, "lapse": bench.node_goes, "return": bench.node_comes}
-    return found | {f"over: {name}, ms": bench.longest_ms(run) for name, run in ends.items()}
+    ends = {
+        "inventory": bench.node_tells, "session end": bench.session_ends, "node lease expiry": bench.node_goes,
+        "node return": bench.node_comes,
+    }  # fmt: skip
+    return found | {f"event: {name}, ms": bench.longest_ms(run) for name, run in ends.items()}
 
 
 def run(size: Size) -> Found:
