@@ -191,10 +191,10 @@ def test_a_cluster_survives_a_frozen_bucket_and_a_new_cluster_serves_its_groups(
             for number in (4, 11):
                 cache.move_cache(key(number), "cold")
             until(is_reported, "status names the bucket")
-            with pytest.raises(pinfold.CallFailed, match="DeadlineReached"):
-                cache.get_cache(key(0), timeout_ms=700)
             read(range(4, 12))
         until(lambda: is_stored((0, 1, 2, 3, 4, 11)), "the moves complete")
+        with frozen(server), pytest.raises(pinfold.CallFailed, match="DeadlineReached"):
+            cache.get_cache(key(0), timeout_ms=700)
         read(range(12))
         findings = in_process(capfd)("doctor", "--json", code=None).out
         assert f"{url} is readable and writable" in str(json.loads(findings))
