@@ -45,6 +45,7 @@ def cluster() -> Iterator[LocalCluster]:
 
 @pytest.fixture
 def cache(cluster: LocalCluster) -> Iterator[Connection]:
+    cluster.wait_ready()  # after a directory restart, `node=` is ignored until that node has sent its inventory
     with connect(cluster.endpoint, timeout_ms=20_000) as connection:
         yield connection
 
