@@ -112,10 +112,11 @@ def _status_lines(report: answers.StatusReport, speed: list[str]) -> list[str]:
     lines = [f"store {report.store_id}: {report.groups} groups, {report.sessions} sessions, {report.holds} holds"]
     for name, cell in getattr(report, "cells", {}).items():
         lines.append(f"{name:12} cell      " + (f"{cell.groups} groups, {cell.holds} holds" if cell else "not responding"))
+        lines += [f"{'':12} {line}" for line in _failover_lines(dict(cell.counters) if cell else {})]
     lines += ["in-memory metadata: a restart rebuilds it and ends all sessions"] if report.medium == "memory" else []
     lines += [f"no new groups: {report.trouble}"] if report.trouble else []
     counters = dict(report.counters)
-    lines += _failover_lines(counters)
+    lines += [] if hasattr(report, "cells") else _failover_lines(counters)
     lines += [OPEN] if counters.get("process.without_keys") else []
     for line in report.nodes:
         standing = "store" if line.store else standing_of(line.alive, line.ready, line.draining, bool(line.symptoms))
