@@ -69,6 +69,12 @@ _copy_held = ctypes.PyDLL(None).memmove
 _copy_held.argtypes = (ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t)
 _copy_held.restype = ctypes.c_void_p
 
+_ALIASED_BYTES: Final = range(16 * KIB, 512 * KIB)
+_ALIASED_OFFSETS: Final = range(1, 32)
+"""Some AMD processors copy blocks of these sizes several times slower if the target's page offset is just above the source's.
+That is the usual case for reads: slots are page-aligned, and a large `bytearray` or NumPy array starts 16 bytes into a page.
+Two copies, through a temporary buffer, are faster then."""
+
 _M_TRIM_THRESHOLD: Final = -1
 _M_MMAP_THRESHOLD: Final = -3
 _MMAP_THRESHOLD_MAX: Final = 32 * MIB
@@ -161,6 +167,7 @@ def land(blocks: Sequence[Any], target: Any, offset: int = 0) -> int:
         for block in blocks:
             with _Pinned(block, _PyBUF_SIMPLE) as source:
                 copy = _copy_held if source.length <= _HELD_BYTES_MAX else ctypes.memmove
-                copy(at, source.address, source.length)
+                is_aliased = source.length in _ALIASED_BYTES and (at - source.address) % (4 * KIB) in _ALIASED_OFFSETS
+                copy(at, ctypes.string_at(source.address, source.length) if is_aliased else source.address, source.length)
                 at += source.length
         return total
