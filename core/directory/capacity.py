@@ -12,7 +12,7 @@ from ..commands import Spec
 from ..errors import Refusal
 from ..evolve import evolve
 from ..ids import SLOT_BYTES, NodeName, Tier
-from ..reports import TierFill
+from ..reports import Part, TierFill
 from . import health, quotas
 from .state import DirectoryState, Node
 from .turn import Turn
@@ -109,10 +109,17 @@ def shortage(turn: Turn, node: NodeName, slots: int) -> int:
     return taken + slots - limit_of(turn, node, slots)
 
 
+def leaving_soon(state: DirectoryState, place: NodeName) -> int:
+    """Slots that become free without further eviction. While a node's store fails, its migrations may never finish."""
+    link = state.links.get(place)
+    is_stalled = link is not None and link.symptoms and any(one.part is Part.STORE for one in link.symptoms)
+    return (state.freeing if is_stalled else state.leaving).get(place, 0)
+
+
 def above_watermark(turn: Turn, node: NodeName, slots: int) -> int:
     """Slots by which `slots` more would exceed the high watermark, once all leaving copies are gone."""
     state = turn.state
-    taken = state.used.get(node, 0) + state.claimed.get(node, 0) - state.leaving.get(node, 0)
+    taken = state.used.get(node, 0) + state.claimed.get(node, 0) - leaving_soon(state, node)
     return taken + slots - watermarks(turn, node)[0] * limit_of(turn, node, slots) // 1000
 
 

@@ -92,7 +92,7 @@ def _excess(turn: Turn, place: NodeName, slots: int = 0) -> int:
     state = turn.state
     high, low = capacity.watermarks(turn, place)
     marks = policies.Watermarks(low if place in state.easing else high, low)
-    staying = state.used.get(place, 0) + state.claimed.get(place, 0) - state.leaving.get(place, 0)
+    staying = state.used.get(place, 0) + state.claimed.get(place, 0) - capacity.leaving_soon(state, place)
     return policies.to_free(staying, capacity.limit_of(turn, place, slots), slots, marks)
 
 
@@ -100,7 +100,7 @@ def _relieve(turn: Turn, place: NodeName, slots: int) -> bool:
     """Free `slots` for a refused request, and a batch toward the low watermark. False: they cannot be freed."""
     state, config = turn.state, turn.config
     excess = _excess(turn, place, slots)
-    missing = state.used.get(place, 0) - state.leaving.get(place, 0) + slots - capacity.limit_of(turn, place, slots)
+    missing = state.used.get(place, 0) - capacity.leaving_soon(state, place) + slots - capacity.limit_of(turn, place, slots)
     if slots and missing > ranking.evictable(turn, place):
         return False
     state.easing.pop(place, None)

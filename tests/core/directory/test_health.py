@@ -40,6 +40,18 @@ def test_node_with_a_failing_store_evicts_and_hands_over_its_scans():
     assert steward_of(world.state, STORE) == N2
 
 
+def test_stalled_spills_do_not_use_up_the_free_space_for_puts():
+    world = World(N1, capacity=10, stores=100, spill=True, high=900, low=800)
+    for number in range(10):
+        world.put(str(number))
+    world.tick(1)
+    assert (world.counter("spills"), world.counter("evictions")) == (2, 0)
+    report(world, N1, Part.STORE, STORE)
+    for _ in range(2):
+        world.tick(1)
+        assert (world.counter("spills"), world.counter("evictions")) == (2, 2)
+
+
 def test_drain_without_a_reachable_target_keeps_the_data():
     world = World()
     world.put("A")
