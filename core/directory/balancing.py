@@ -34,10 +34,11 @@ REPLICATE, MOVE, DROP, RUNNING = range(4)
 def recover(state: DirectoryState) -> None:
     """At the start of a term, find the automatic replicas."""
     groups = [group for copy, group in state.group_of.items() if copy.ordinal == AUTOMATIC]
-    state.hot = {group: Hot(0, state.meta.clock_ms, sum([copy.slots for copy in _replicas(state, group)])) for group in groups}
+    state.hot = {group: Hot(0, state.meta.clock_ms, sum([one.slots for one in replicas_of(state, group)])) for group in groups}
 
 
-def _replicas(state: DirectoryState, group: GroupId) -> list[Copy]:
+def replicas_of(state: DirectoryState, group: GroupId) -> list[Copy]:
+    """A group's automatic replicas, finished or not."""
     return [copy for copy in state.copies.get(group, ()) if copy.id.ordinal == AUTOMATIC and copy.role in (INCOMING, REPLICA)]
 
 
@@ -56,7 +57,7 @@ def _cool(turn: Turn) -> None:
     """Visit a batch of replicated groups. One is cool below an eighth of the rate that earned its last replica."""
     state = turn.state
     for group in list(islice(state.hot, heat.TRACKED)):
-        old, replicas = state.hot.pop(group), _replicas(state, group)
+        old, replicas = state.hot.pop(group), replicas_of(state, group)
         is_warm = 8 * heat.rate(state, group) >= (old.rate or heat.ONCE_A_SECOND)
         if replicas:
             state.hot[group] = Hot(old.rate, turn.now if is_warm else old.warm_at, sum([copy.slots for copy in replicas]))
@@ -161,7 +162,7 @@ def _start(turn: Turn, group: GroupId, target: NodeName, task: int) -> bool:
         if record.state is LOCAL and moving.begin(turn, record, target, cause=Cause.BALANCE) is None:
             turn.count("balance_moves")
     elif not isinstance(moving.replicate(turn, Replicate(group, target), AUTOMATIC), Refusal):
-        state.hot[group] = Hot(heat.rate(state, group), turn.now, slots * len(_replicas(state, group)))
+        state.hot[group] = Hot(heat.rate(state, group), turn.now, slots * len(replicas_of(state, group)))
         turn.count("hot_replicas")
     return True
 
@@ -170,7 +171,7 @@ def _drop(turn: Turn, group: GroupId, node: NodeName) -> None:
     """Drop a cool replica, unless it is pinned or stands in for an unreachable owner."""
     state = turn.state
     has_owner = any(copy.role is AUTHORITATIVE and not copy.absent for copy in state.copies.get(group, ()))
-    for copy in _replicas(state, group) if has_owner and group in state.hot else ():
+    for copy in replicas_of(state, group) if has_owner and group in state.hot else ():
         if copy.node == node and copy.id not in state.pinned:
             if not isinstance(moving.drop_replica(turn, DropReplica(group, copy.id)), Refusal):
                 turn.count("hot_replicas_dropped")

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from ..answers import ItemAnswer, ReplicaAccepted
-from ..commands import Replicate
+from ..commands import DropReplica, Replicate
 from ..errors import Refusal
-from ..ids import FREEING, INCOMING
-from . import capacity, health, moving, placement, quotas, ranking
+from ..ids import FREEING, INCOMING, RETIRING
+from . import balancing, capacity, health, moving, placement, quotas, ranking
 from .rows import is_readable
 from .turn import Turn
 
@@ -18,9 +18,10 @@ def replicate(turn: Turn, body: Replicate) -> ItemAnswer | Refusal:
     readable = [copy for copy in copies if is_readable(copy)]
     if group is None or not readable:
         return moving.replicate(turn, body)
-    if len(readable) >= body.copies:
-        state.hot.pop(group.id, None)  # the caller relies on the automatic replicas now
-        return ReplicaAccepted(group.id, readable[-1].id, turn.next_revision(), enough=True)
+    automatic = balancing.replicas_of(state, group.id)  # dropped when the group cools, so they do not count
+    lasting = [copy for copy in readable if copy not in automatic]
+    if len(lasting) >= body.copies:
+        return ReplicaAccepted(group.id, lasting[-1].id, turn.next_revision(), enough=True)
     for copy in copies:
         if copy.role is INCOMING:
             return ReplicaAccepted(group.id, copy.id, turn.next_revision())
@@ -39,6 +40,9 @@ def replicate(turn: Turn, body: Replicate) -> ItemAnswer | Refusal:
     target = body.target or placement.choose(turn, slots, home=home, avoid=avoid + same_host, evicting=True)
     target = target or placement.choose(turn, slots, home=home, avoid=avoid, evicting=True)
     if not target:
+        if automatic and lasting and not any(copy.role is RETIRING for copy in copies):  # make way for requested copies
+            for copy in sorted(automatic, key=lambda copy: copy.id in state.pinned)[: body.copies - len(lasting)]:
+                moving.drop_replica(turn, DropReplica(group.id, copy.id))
         return Refusal("NoSpace", "held groups fill the other nodes", check="has_room", retry_after_ms=turn.config.retry_after_ms)
     waiting = state.pressure.get((target,), 0)
     answer = moving.replicate(turn, Replicate(group.id, target, body.deadline_ms))

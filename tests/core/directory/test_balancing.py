@@ -153,10 +153,15 @@ def test_a_put_returns_with_its_copies_readable(copies):
     assert list(map(len, cluster.nodes_of(range(10, 50)))) == [copies] * 40
 
 
-def test_a_put_keeps_the_automatic_replicas_that_it_counted(heated):
-    assert not heated.call(ENGINE, calls.put(keys_of(HOT)[0], [b"x"], copies=4).op).value.created
+@pytest.mark.parametrize(("copies", "restart"), [(4, False), (4, True), (2, True)])
+def test_the_copies_of_a_put_outlast_automatic_replicas(heated, copies, restart):
+    assert not heated.call(ENGINE, calls.put(keys_of(HOT)[0], [b"x"], copies=copies).op).value.created
+    if restart:
+        heated.crash_directory()
+        heated.start_directory()
     heated.advance(35_000)
-    assert heated.nodes_of(HOT)[:2] == [set(NODES), {"n1"}]
+    first, second, *_ = heated.nodes_of(HOT)
+    assert (len(first), second) == (copies, {"n1"})
 
 
 def test_too_few_nodes_fail_at_once_and_release_the_pin():
