@@ -48,7 +48,7 @@ def _end(number: int, _frame: FrameType | None) -> None:
 
 def main() -> int:
     parser = argparse.ArgumentParser("benchmarks", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("sections", nargs="*", metavar="SECTION", help="by default all but hit_rate and keys_rate")
+    parser.add_argument("sections", nargs="*", metavar="SECTION", help="by default all that need not be named")
     parser.add_argument("--quick", action="store_true", help="fewer and shorter runs")
     parser.add_argument("--json", action="store_true", help="one JSON document on stdout")
     parser.add_argument("--plot", type=Path, metavar="FOLDER", help="write a page with plots there, named after the sections")

@@ -690,7 +690,8 @@ class DirectoryConfig:
     low: int = 985
     """Low watermark, in thousandths of capacity: eviction stops at it. The default follows a lower `high`, 5 below it."""
     spill: bool = False
-    """Move eviction victims to a shared store that has free space instead of dropping them."""
+    """Move eviction victims to a shared store that has free space instead of dropping them. A server turns this on by default
+    if any of its stores has `overflow`."""
     checks: bool = True
     """Check the invariants of each record after every step that changes it."""
     check_all_every: int = 0

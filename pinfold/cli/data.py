@@ -55,7 +55,7 @@ RANGE = {"default": "0:0", "callback": _range, "metavar": "FIRST:LAST", "show_de
 @click.option("--request", default="", help="Request ID to label the groups with.")
 @click.option("--priority", default=0, help="Higher values delay eviction under the `adaptive` and `cost` policies.")
 @click.option("--recompute-cost", default=0, help="Higher values delay eviction under the `cost` policy.")
-@click.option("--ttl", default="0", type=DURATION, help="Idle time after which the `adaptive` and `ttl` policies evict it first.")
+@click.option("--ttl", default="0", type=DURATION, help="Idle time after which it expires (policies `adaptive` and `ttl`).")
 @shared
 @pass_given
 def put(given: Given, /, source: BinaryIO, **options: Any) -> None:
