@@ -72,7 +72,7 @@ class Create:
     beside: GroupId | None = added(None)
     """A group whose node placement prefers, if the spec has no parent."""
     unreachable: tuple[NodeName, ...] = added(())
-    """Nodes that have stopped responding to the writer. They are chosen only if no other has space."""
+    """Nodes that the writer cannot reach, or only slowly. They are chosen only if no other has space."""
 
 
 @define

@@ -20,7 +20,7 @@ from .. import requests as r
 from ..errors import Refusal
 from ..evolve import evolve
 from ..ids import NO_COPY, CopyId, HoldId, NodeName, Peer, manifest_hash
-from . import redundancy, routes, wire
+from . import redundancy, routes, slow_nodes, wire
 from .calls import BeginGroup, Done, PutDone, PutGroup, WriteBlocks
 from .holds import still_ours
 from .numbers import submit
@@ -60,10 +60,11 @@ def create(turn: Turn, record: CallRecord) -> None:
     assert isinstance(op, PutGroup | BeginGroup)
     record = turn.update(record, step="create", sleep_until=0, promise=turn.token() if isinstance(op, PutGroup) else "")
     write_ms = max(1, record.deadline - turn.now)
+    slow = slow_nodes.avoided(turn) if turn.state.slow_nodes and not op.node else ()
     body = c.Create(
         op.spec, op.node, op.tier, op.request, write_ms, op.keep_pin, record.promise, record.avoid,
         wait=True, host=turn.config.host, beside=op.beside if isinstance(op, PutGroup) else None,
-        unreachable=_unreachable(turn) if turn.state.breakers else (),
+        unreachable=slow + (_unreachable(turn) if turn.state.breakers else ()),
     )  # fmt: skip
     submit(turn, record.call, "create", body)
 
@@ -122,6 +123,8 @@ def _created(turn: Turn, record: CallRecord, answer: a.Created) -> None:
         record, step="write", hold=still_ours(turn, answer.hold), writing=answer.address, copy=answer.copy, route=route,
         cursor=0, waits=0, unknown_until=turn.now + turn.config.reserve_wait_ms,
     )  # fmt: skip
+    if route.size_bytes >= slow_nodes.SAMPLE_BYTES_MIN and op.begun is None:
+        record.write_began = turn.now
     names = turn.state.node_names
     names[answer.address] = answer.node
     if len(names) > turn.config.peers_max:
@@ -170,11 +173,19 @@ def _ended(turn: Turn, record: CallRecord, answer: r.WriteEnded) -> None:
     if answer.manifest != record.route.manifest:
         _again(turn, record, Refusal("ManifestMismatch", f"{answer.node} sealed different data"))
         return
+    _sample(turn, record, record.route)
     for token in record.tokens:
         if token != record.promise:  # a chunk whose answer was lost: it is there
             wire.drop(turn, turn.state.exchanges[token])
     turn.update(record, step="await")
     wire.hurry(turn, record.promise, turn.config.attempt_ms)
+
+
+def _sample(turn: Turn, record: CallRecord, route: a.Route) -> None:
+    """Time the write at its first confirmation, from the node or from the directory."""
+    if record.write_began is not None:
+        slow_nodes.note_write(turn, route.node, route.size_bytes, record.write_began)
+        record.write_began = None
 
 
 # ---- waiting until it is readable ------------------------------------------------------------------------------
@@ -199,6 +210,7 @@ def _awaited(turn: Turn, record: CallRecord, answer: a.Awaited, news: News) -> N
         assert record.copy is not None
         assert record.route is not None
         route = evolve(record.route, epoch=answer.epoch)
+        _sample(turn, record, route)
         routes.remember(turn, route, turn.config.near, news.term, news.revision)
         _done(turn, record, record.copy, True, news)
     elif op.keep_pin:

@@ -311,6 +311,8 @@ class CallRecord:
     """The first answer that said that the bytes are not those that were sealed."""
     stored: Done | None = None
     """The result of a put that waits for further copies."""
+    write_began: int | None = None
+    """Set if the write is a sample of its node's bandwidth."""
 
 
 @define
@@ -366,6 +368,9 @@ class ClientState:
     refresh_at: int = 0
     replicating: dict[CallId, None] = field(factory=dict)
     """Puts that wait for further copies. Only the first `REPLICATING_MAX` request them."""
+    slow_writes: dict[NodeName, tuple[int, int]] = field(factory=dict)
+    """By node: the number of slow writes in a row, and when the last write ended."""
+    slow_nodes: tuple[NodeName, ...] = ()
 
     def copy(self) -> ClientState:
         new = ClientState(self.random, self.calls_bucket, self.retries_bucket)
@@ -376,6 +381,7 @@ class ClientState:
         new.calls = {call: evolve(record) for call, record in self.calls.items()}
         new.exchanges = {token: evolve(exchange) for token, exchange in self.exchanges.items()}
         new.refreshing, new.refresh_at, new.replicating = self.refreshing.copy(), self.refresh_at, self.replicating.copy()
+        new.slow_writes, new.slow_nodes = self.slow_writes.copy(), self.slow_nodes
         new.stalled = {peer: calls.copy() for peer, calls in self.stalled.items()}
         return new
 

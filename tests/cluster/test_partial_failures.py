@@ -27,9 +27,9 @@ def cluster(running):
     return running
 
 
-def put(cache, **options):
+def put(cache, size=1, **options):
     key = pinfold.Key("t", "m", "1", pinfold.Layout(), str(next(NUMBERS)), 1)
-    cache.put_cache(key, [b"x"], **options)
+    cache.put_cache(key, [b"x" * size], **options)
     return key
 
 
@@ -60,6 +60,15 @@ def test_drain_avoids_a_target_that_cannot_reach_the_source(cluster):
         cluster.wait_until(lambda: node_of(cache, key) == "n3")
         assert "gets no response from node n1" in [one.detail for line in cluster.status().nodes for one in line.symptoms]
     cache.drain("n1", on=False)
+
+
+def test_puts_avoid_a_node_behind_a_slow_link(cluster):
+    cache, size = cluster.connect("rack2"), 64 << 10
+    with cluster.limit_bandwidth("rack2", "n2", bytes_per_s=500_000):
+        nodes = ["n1", "n3"] * 2 + ["n2"] * 4
+        keys = [put(cache, size, node=node) for node in nodes]
+        assert [node_of(cache, key) for key in keys] == nodes, "a named node is still used"
+        assert node_of(cache, put(cache, size, parent=keys[-1])) != "n2"
 
 
 def test_puts_avoid_all_nodes_that_the_client_cannot_reach(cluster):
