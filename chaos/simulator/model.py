@@ -139,6 +139,8 @@ class Run:
         self.seen: dict[str, tuple[int, int]] = dict.fromkeys(self.kept, (0, 0))
         self.sealed: dict[GroupId, list[bytes]] = {spec.group: [] for spec in SPECS}
         """Manifests in the order in which they became readable."""
+        self.sealed_as: dict[tuple[GroupId, int], CopyId] = {}
+        """The owner's copy at each of these seals."""
         self.version_of: dict[bytes, int] = {}
         self.gone: dict[GroupId, int] = dict.fromkeys(self.sealed, 0)
         """Seals that an accepted eviction has ended: a call that is made later may not read them."""
@@ -201,7 +203,10 @@ class Run:
                 continue
             if copy.writer and copy_id.revision > self.creations.get(group, (0,))[0]:
                 continue  # its seal is not durable yet: bytes that were there before are no older for that
-            if 0 <= self._last_seal(group, copy.manifest) < self.known.get((client, life, group), 0):
+            known = self.known.get((client, life, group), 0)
+            if self.before and copy_id > self.sealed_as.get((group, known), copy_id):
+                continue  # a rebuild adopted older content first: this copy is the newer one (rule 10)
+            if 0 <= self._last_seal(group, copy.manifest) < known:
                 raise broken("LIN-1", f"{client} may read {copy_id} of g{NUMBER_OF[group]}, and has seen a newer content")
 
     def _last_seal(self, group: GroupId, sealed: bytes) -> int:
@@ -446,6 +451,8 @@ class Run:
     def _is_durable(self, group: GroupId, created: int, sealed: bytes, epoch: int, owner: Any) -> None:
         if sealed and self.creations.get(group) != (created, sealed):  # after a restore an older one may come back
             self.creations[group] = created, sealed
+            if owner is not None:
+                self.sealed_as[group, len(self.sealed[group])] = owner[2]
             self.sealed[group].append(sealed)
         known = self.owners.setdefault((group, epoch), owner)
         if known != owner:

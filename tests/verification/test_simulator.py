@@ -85,6 +85,11 @@ def test_a_guard_that_was_let_go_is_not_had_again_by_a_late_second_answer() -> N
     fine(run_plan(plan(144, steps=400, profile="mixed")))
 
 
+def test_content_that_a_rebuild_adopts_first_is_not_therefore_newer():
+    """A client reads the adopted copy while a node that has not registered yet holds a newer one."""
+    fine(simulate(112, steps=150, profile="shipped"))
+
+
 def test_disks_of_others_are_taken_out_at_the_end_of_a_run_at_the_latest() -> None:
     """Two nodes had them, and started over and over again."""
     disks = (("put", (1, 5, 3, 0, 3)), ("wait", (300,)), ("drain", (1, 0, 1)), ("other_disk", (1, 4)), ("other_disk", (0, 7)))
