@@ -53,7 +53,7 @@ def watched() -> Iterator[set[CodeType]]:
 
 
 def names(seen: set[CodeType]) -> list[str]:
-    return sorted({name for code in seen if (name := name_of(code))})
+    return sorted({name for code in seen.copy() if (name := name_of(code))})  # threads may still add to it
 
 
 # ---- what a mutant replaces ----------------------------------------------------------------------------------

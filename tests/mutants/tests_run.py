@@ -42,6 +42,7 @@ ELSEWHERE = (
     "tests/verification/test_profiles.py", "tests/core/test_symbolic.py", "tests/verification/test_record.py",
     "tests/model_based/test_mutants_die.py",
     "tests/cases/test_mutants_of_cases.py",
+    "tests/operations/test_traces_of_requests.py",  # its tracer provider can be set only once per process
 )  # fmt: skip
 """Not points: tests of the other checks themselves, of text and packaging, and those that run a whole cluster for seconds."""
 
@@ -52,7 +53,7 @@ HASHED = re.compile(r"hash_seed|every_hash|spends|seconds|processes|the_explorer
 def check_of(item: pytest.Item) -> str:
     """The check that a test belongs to, "" if to none."""
     path, _, name = item.nodeid.partition("::")
-    if HASHED.search(name) or is_of_the_explorer(item):
+    if HASHED.search(name) or is_of_the_explorer(item) or item.get_closest_marker("filterwarnings"):  # not applied here
         return ""
     for check, files in FILES.items():
         if path in files:
