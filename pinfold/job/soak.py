@@ -81,7 +81,7 @@ def at_risk(state: DirectoryState, node: str, on_disk: Mapping[CopyId, int], roo
         whole = copy.role in (Role.AUTHORITATIVE, Role.REPLICA, Role.RETIRING) and copy.id.revision >= group.created
         return whole and (copy.node != node or copy.id in on_disk)
 
-    if sum(on_disk.values()) < FULL * room:
+    if sum(on_disk.values()) + len(on_disk) < FULL * room:  # each copy's header takes a slot too
         return set()
     return {name for name, group in state.groups.items() if not any(counts(group, copy) for copy in state.copies[name])}
 

@@ -74,8 +74,8 @@ def test_at_risk_is_what_was_in_the_memory_of_the_dead_node_alone(tmp_path: Path
     )
     on_disk = published(tmp_path)
     assert {group[0] for group in at_risk(state, "n1", on_disk)} == {1, 3, 4}
-    assert {group[0] for group in at_risk(state, "n1", on_disk, room=1)} == {1, 3, 4}, "a disk that is full"
-    assert at_risk(state, "n1", on_disk, room=2) == set(), "it could have written more down"
+    assert {group[0] for group in at_risk(state, "n1", on_disk, room=2)} == {1, 3, 4}, "one block and its header fill it"
+    assert at_risk(state, "n1", on_disk, room=3) == set(), "it could have written more down"
 
 
 def test_a_loss_that_no_rule_allows_is_a_violation() -> None:
