@@ -43,6 +43,7 @@ ELSEWHERE = (
     "tests/model_based/test_mutants_die.py",
     "tests/cases/test_mutants_of_cases.py",
     "tests/operations/test_traces_of_requests.py",  # its tracer provider can be set only once per process
+    "tests/compatibility/test_first_release.py",  # needs `filterwarnings` marks, which this runner does not apply
 )  # fmt: skip
 """Not points: tests of the other checks themselves, of text and packaging, and those that run a whole cluster for seconds."""
 
@@ -53,7 +54,7 @@ HASHED = re.compile(r"hash_seed|every_hash|spends|seconds|processes|the_explorer
 def check_of(item: pytest.Item) -> str:
     """The check that a test belongs to, "" if to none."""
     path, _, name = item.nodeid.partition("::")
-    if HASHED.search(name) or is_of_the_explorer(item) or item.get_closest_marker("filterwarnings"):  # not applied here
+    if HASHED.search(name) or is_of_the_explorer(item):
         return ""
     for check, files in FILES.items():
         if path in files:
