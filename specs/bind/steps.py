@@ -265,7 +265,8 @@ class Steps:
         node = world.nodes[n - 1].copy()
         node.state.links[0] = evolve(node.state.links[0], heartbeat_at=NOW)
         beats = [send.message for send in node.step(Tick(), NOW).send if isinstance(send.message, reports.Heartbeat)]
-        return self._directory(evolve(world, nodes=swapped(world.nodes, n, node)), beats[0])
+        beat = evolve(beats[0], facts=())  # the model's heartbeats repeat no facts: its reports can arrive at any time
+        return self._directory(evolve(world, nodes=swapped(world.nodes, n, node)), beat)
 
     def _writer(self, world: World, n: int, copy: CopyId, word: str, writer: Any) -> Iterator[Step]:
         write = requests.Write(writer, f"w{copy}", copy, (0,), CHECKSUMS)

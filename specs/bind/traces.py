@@ -25,7 +25,7 @@ from pinfold.core.directory.state import DirectoryConfig
 from pinfold.core.ids import GroupId, HoldKind, NodeName, Peer, Tier
 from pinfold.core.node.state import fills
 from pinfold.core.reports import Register
-from pinfold.core.requests import EndWrite
+from pinfold.core.requests import EndWrite, Write
 from pinfold.embedded import DIRECTORY, EmbeddedConfig
 from pinfold.transport.inproc import Faults
 
@@ -49,6 +49,7 @@ def record(seed: int, events_max: int) -> Trace:
     clients = [f"client/s{s}" for s in range(1, TRACED.sessions + 1)]
     for client in clients:
         settings = {"lease_ms": 4_000, "keep_session": True, "timeout_ms": 3_000, "seed": seed}
+        settings["batch_max"] = 1  # the model has no batches
         cluster.add_client(ClientConfig(Peer(client), (DIRECTORY,), f"{client}-1", **settings))
     cluster.advance(50)
     for client in clients:
@@ -110,6 +111,8 @@ class Run:
             self._late_registration(chance.choice(("n1", "n2")))
         elif dice < 0.80:
             self._late_end(chance.choice(("n1", "n2")))
+        elif dice < 0.81:
+            self._write_twice("n1")
         cluster.advance(chance.choice((0, 1, 5, 20, 60, 200, 400)))
 
     def _alone(self, name: str) -> None:
@@ -140,6 +143,14 @@ class Run:
         if there:
             end = EndWrite(client_name(1), "again", there[0][1], MANIFEST)
             self.cluster.deliver(end, f"node/{name}")
+
+    def _write_twice(self, name: str) -> None:
+        """A streaming writer repeats a block. A put cannot show this, because its last block also ends the write."""
+        state = self.cluster.node(name).state
+        for copy in [copy for copy in state.copies.values() if phase(state, copy) == "reserved"]:
+            for token in ("first", "second"):
+                self.cluster.deliver(Write(copy.writer, token, copy.id, (0,), CHECKSUMS), f"node/{name}")
+                self.cluster.advance(50)
 
     def _op(self) -> Any:
         chance, state = self.chance, self.cluster.state
