@@ -133,6 +133,8 @@ def _spares(before: DirectoryState, after: DirectoryState) -> None:
     """HOLD-1: whoever makes room evicts nothing that is pinned."""
     for group_id, group in after.groups.items():
         was = before.groups[group_id]
+        if was.state is State.WRITING or group.reason is Reason.LOST:
+            continue  # a failed write or a lost owner is no eviction; `holds_are_kept` checks that pinned copies stay
         if group.state is State.EVICTING and was.state is not State.EVICTING and not was.leaving:
             pinned = any(copy.id in after.pinned for copy in after.copies[group_id])
             _must(not pinned, "HOLD-1", "a pinned group was evicted without a request")

@@ -162,6 +162,15 @@ def test_whatever_a_whole_run_went_through_no_topic_is_left_out() -> None:
     assert "crash of a client" in document(seen[1:])["topics_never_seen"]
 
 
+@pytest.mark.parametrize(
+    ("world", "states"),
+    [("recreate_at_once_deep", 11_000), pytest.param("replica_promotion_deep", 80_000, marks=pytest.mark.nightly)],
+)
+def test_a_failed_write_or_lost_owner_beside_a_pinned_copy_is_no_eviction(world, states):
+    checked = check_world(load_world(world), states_max=states)
+    assert checked.states > states, checked.what
+
+
 def test_workers_end_with_whoever_started_them() -> None:
     """Also where that one was killed: else a run that was given up goes on for hours."""
     script = (
