@@ -6,6 +6,7 @@ import multiprocessing
 import os
 from contextlib import ExitStack
 from functools import partial
+from unittest.mock import patch
 
 from benchmarks.measure import Found, Side, Size, compare
 from benchmarks.wire_rate import (
@@ -48,8 +49,8 @@ class Asking:
 
 def run(size: Size) -> Found:
     found = Found("The wire with keys beside the wire without, over TCP on loopback; a group is 16 blocks of 1 MiB.")
-    zmq.connect = lambda *_: None  # type: ignore[assignment]  # the short way
     with ExitStack() as stack:
+        stack.enter_context(patch("pinfold.transport.dialer.connect", return_value=None))  # no Unix socket: it is not encrypted
         locked, without = Asking(stack, new_key()), Asking(stack, None)
         trusting = Asking(stack, new_key(), plain=True)
         messages = size.transfers * MESSAGES_A_TRANSFER
