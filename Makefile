@@ -108,7 +108,7 @@ check:
 
 # Model-check all configurations, including the deep ones. Resumable; updates specs/results.md.
 check-full: $(STAMP)
-	$(BIN)/pinfold check --all --deep --jobs 2 --write-results specs/results.md $(CHECK_FLAGS)
+	$(BIN)/pinfold check --all --deep --write-results specs/results.md $(CHECK_FLAGS)
 
 # Prove that every transition preserves every record-level invariant, for all sizes (specs/results.md).
 prove: $(STAMP)

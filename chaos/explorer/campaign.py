@@ -185,7 +185,7 @@ def section(results: Sequence[Checked], jobs: int) -> list[str]:
         f"{datetime.now(UTC):%Y-%m-%d}, commit {_commit()}, Python {platform.python_version()}, {jobs} worlds at a time.",
         "",
         f"**{len(results)} worlds, {states:,} distinct states, {sum(one.transitions for one in results):,} steps.**",
-        f"In {seconds:,.0f} CPU seconds, {int(states / seconds) if seconds else 0:,} states per second.",
+        f"In {seconds:,.0f} seconds, {int(states / seconds) if seconds else 0:,} states per second.",
         f"Complete to their budgets: {len(results) - len(incomplete)}. Violations: {', '.join(wrong) or 'none'}.",
         f"Not complete: {', '.join(incomplete) or 'none'}.",
         "",
