@@ -11,11 +11,11 @@ KINDS: dict[str, tuple[str, str, str]] = {
     "copy_ids_come_back": ("move", "why 4, COPY-3", "copy ids are taken from a small set"),
     "a_late_sealed_counts": ("writing", "rule 3, why 16, COPY-1", "a write that was given up becomes readable after all"),
     "the_first_content_is_remembered": (
-        "writing", "rule 3, why 8, BYTES-1", "a group that is written anew keeps the manifest of what it was before",
+        "writing", "rule 3, why 8, BYTES-1", "a rewritten group keeps its previous manifest",
     ),
     "nobody_is_promoted": ("move", "why 18, MOVE-1", "the authoritative copy is lost, and its replicas with it"),
     "an_epoch_lasts_for_ever": ("fencing", "why 27, EPOCH-1, OWN-1", "decisions leave the epoch as it was"),
-    "room_is_back_at_the_decision": ("capacity", "rule 11, why 11, CAP-1", "room is back when a copy is told to go"),
+    "room_is_back_at_the_decision": ("capacity", "rule 11, why 11, CAP-1", "capacity is released before the copy is freed"),
     "answers_are_dropped_early": ("exactly-once", "rule 1, why 14, ONCE-1", "an answer is kept until the next number comes"),
     "clients_keep_what_they_took": ("client", "rule 2, why 13, HOLD-2", "a get that is over does not give its PIN back"),
 }  # fmt: skip

@@ -43,7 +43,7 @@ def from_rows() -> list[Mutant]:
     made = []
     for canary in CANARIES:
         family = FAMILY[canary.row.on]
-        what = f"row {canary.row.name} is {canary.name.replace('_', ' ')}"
+        what = f"a faulty {canary.row.name} transition"
         breaks = f"{RULE[family]}, {canary.breaks}"
         made.append(Mutant(name_of(canary), family, breaks, what, lambda canary=canary: in_the_table(canary)))  # type: ignore[misc]
     return made
