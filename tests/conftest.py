@@ -49,6 +49,13 @@ def pytest_xdist_auto_num_workers() -> Generator[None, int, int]:
     return (yield) + ("PYTEST_XDIST_AUTO_NUM_WORKERS" not in os.environ)
 
 
+def pytest_terminal_summary(terminalreporter, config):
+    """List the skipped tests in the cache folder. CI runs them again once it has installed what they need."""
+    if hasattr(config, "cache"):
+        skipped = sorted({report.nodeid for report in terminalreporter.stats.get("skipped", [])})
+        (config.cache.mkdir("pinfold") / "skipped").write_text("".join(f"{test}\n" for test in skipped))
+
+
 @pytest.fixture
 def record(request: pytest.FixtureRequest) -> bool:
     """Whether transcripts are to be written anew (`--record`) instead of compared."""

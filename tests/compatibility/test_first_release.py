@@ -71,6 +71,8 @@ def test_its_embedding_example_runs(data):
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 @pytest.mark.parametrize("old", MOVED)
 def test_an_old_path_is_the_same_module(old):
+    if old.endswith(".hbm"):
+        pytest.importorskip("torch", reason="needs torch: make torch")
     assert import_module(old) is import_module(MOVED[old])
 
 
