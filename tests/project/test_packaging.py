@@ -40,7 +40,7 @@ def build(hook: str, source: Path, out: Path) -> Path:
 
 @pytest.fixture(scope="module")
 def sdist(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """What is in the sdist of a clean copy of the tree."""
+    """The unpacked sdist of a copy of the tree in which each symbolic link is a text file, as in a ZIP file."""
     tmp = tmp_path_factory.mktemp("packaging")
     tree = tmp / "tree"
     tree.mkdir()
@@ -51,6 +51,9 @@ def sdist(tmp_path_factory: pytest.TempPathFactory) -> Path:
     for folder in ("pinfold", "specs", *LINKS):
         if folder != "worlds":
             shutil.copytree(ROOT / folder, tree / folder, symlinks=True, ignore=shutil.ignore_patterns("__pycache__"))
+    for name, target in LINKS.items():
+        (tree / "pinfold" / name).unlink()
+        (tree / "pinfold" / name).write_text(target)
     with tarfile.open(build("build_sdist", tree, tmp / "sdist")) as archive:
         archive.extraction_filter = getattr(tarfile, "data_filter", None)  # absent before Python 3.11.4
         archive.extractall(tmp / "unpacked")
@@ -79,8 +82,13 @@ def test_each_folder_of_modules_is_a_package() -> None:
     assert {f"{folder}/__init__.py" for folder in folders} - modules() == set()
 
 
+def test_pyproject_lists_every_package() -> None:
+    packages = {path.rpartition("/")[0].replace("/", ".") for path in modules()}
+    assert set(PYPROJECT["tool"]["setuptools"]["packages"]) == packages | {"pinfold.worlds"}
+
+
 def test_the_sdist_has_the_packages_and_what_builds_them(sdist: Path) -> None:
-    assert {path.name for path in sdist.iterdir() if path.is_dir()} == {"pinfold", "pinfold.egg-info"}
+    assert {path.name for path in sdist.iterdir() if path.is_dir()} == {"pinfold", "pinfold.egg-info", "specs", *LINKS} - {"worlds"}
 
 
 def test_the_wheel_has_each_module_once_and_nothing_else(wheel: Path) -> None:
