@@ -11,12 +11,10 @@ wire_rate       the transport, against raw TCP
 keys_rate       the transport with and without encryption (only if named)
 growth          a directory with 1,000 and with 1,000,000 groups (--quick: 100,000)
 first_token     time to first token of a small transformer (not with --quick)
-replay_rate     a trace on a cluster, against an earlier commit (not with --quick)
 usable_hits     usable prefix hits of a full cache; only where it is named
 cells           directory CPU of two cells against one, and a capacity model (only if named)
 tenants         read latency next to a bulk writer, with and without limits (only if named)
 hot_chain       the share of a hot chain's reads that each node serves (only if named)
-hit_rate        hit rate by group size and capacity (only if named)
 
 Data goes into the temporary folder; set TMPDIR to use another disk.
 """
@@ -37,8 +35,8 @@ from benchmarks import show
 from benchmarks.measure import FULL, QUICK, Found, python, say
 
 SHORT = ("full_cache", "cache_rate", "bytes_rate", "metadata_rate", "step_rate", "wire_rate", "growth")
-LONG = (*SHORT, "first_token", "replay_rate")
-SECTIONS = (*LONG, "usable_hits", "hit_rate", "keys_rate", "cells", "tenants", "hot_chain")
+LONG = (*SHORT, "first_token")
+SECTIONS = (*LONG, "usable_hits", "keys_rate", "cells", "tenants", "hot_chain")
 
 
 def _end(number: int, _frame: FrameType | None) -> None:

@@ -32,11 +32,10 @@ class Size:
     """Of a directory that has grown."""
     churn: int
     """New groups that a full cache takes for each policy."""
-    replays: int
 
 
-FULL = Size(rounds=11, slice_s=0.4, cycles=5_000, transfers=20, groups=1_000_000, churn=20_000, replays=2)
-QUICK = Size(rounds=7, slice_s=0.2, cycles=2_000, transfers=8, groups=100_000, churn=4_000, replays=1)
+FULL = Size(rounds=11, slice_s=0.4, cycles=5_000, transfers=20, groups=1_000_000, churn=20_000)
+QUICK = Size(rounds=7, slice_s=0.2, cycles=2_000, transfers=8, groups=100_000, churn=4_000)
 
 
 @define
@@ -118,13 +117,12 @@ class Table:
 
 @define
 class Found:
-    """What a section has found. `missing`: what is not here, and how to get it. `charts`: beside those that lines have anyway."""
+    """What a section has found. `missing`: what is not here, and how to get it."""
 
     about: str
     lines: list[Line] = field(factory=list)
     tables: list[Table] = field(factory=list)
     missing: list[str] = field(factory=list)
-    charts: list[str] = field(factory=list)
 
     def told(self) -> dict[str, Any]:
         tables = [{"title": table.title, "head": table.head, "rows": table.rows} for table in self.tables]

@@ -82,7 +82,7 @@ def _cell(cell: float | str) -> str:
 def page(sections: Mapping[str, Found], raw: str) -> str:
     parts = []
     for name, found in sections.items():
-        charts = [*found.charts, *(_charts(found.lines) if found.lines else ())]
+        charts = _charts(found.lines) if found.lines else []
         parts += [f"<h2>{escape(name)}</h2><p>{escape(' '.join([found.about, *found.missing]))}</p>", plot.charts(charts)]
         promises = [(line.name, *_promises(line)) for line in found.lines]
         tables = [plot.table("Guarantees when a call returns", ("", "ours", "peer"), promises)]

@@ -168,12 +168,6 @@ class Database:
     def map_bytes(self) -> int:
         return int(self._env.info()["map_size"])
 
-    @property
-    def synced(self) -> bool:
-        """Whether LMDB syncs data and meta pages at each commit."""
-        flags = self._env.flags()
-        return bool(flags["sync"] and flags["metasync"] and not flags["writemap"])
-
     def check(self, *, writing: bool = False) -> None:
         """Raises StoreClosed or StoreUncertain if this handle may not be used (for writing)."""
         if os.getpid() != self._pid:

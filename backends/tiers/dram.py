@@ -85,10 +85,6 @@ class DramTier(VolatileTier):
         self._where: dict[tuple[CopyId, Runs], tuple[Pieces, ...]] = {}
         _tiers.add(self)
 
-    @property
-    def slab_bytes(self) -> int:
-        return self.slots * SLOT_BYTES
-
     def expose(self, instance: Instance, spec: Spec, blocks: Sequence[int]) -> tuple[list[memoryview], Payload]:
         """Writable views of blocks of an unsealed instance, and the payload to `write` once they are filled.
 

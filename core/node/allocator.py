@@ -136,12 +136,3 @@ def split(runs: Iterable[tuple[int, int]], size: int) -> Iterator[tuple[int, int
             here = min(end - at, size - bit)
             yield number, (1 << here) - 1 << bit
             at += here
-
-
-def pages_of(runs: Iterable[tuple[int, int]], capacity: int) -> tuple[int, ...]:
-    """All pages, with the bits of `runs` set."""
-    size = page_slots(capacity)
-    pages = [0] * -(-capacity // size)
-    for number, bits in split(runs, size):
-        pages[number] |= bits
-    return tuple(pages)

@@ -7,7 +7,7 @@ tell the series apart as well, for eyes and printers without colour. Every text 
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from html import escape
 from itertools import groupby
 from math import ceil, floor, isnan, log10
@@ -139,10 +139,10 @@ def empty(title: str) -> str:
 
 def line_chart(
     title: str, series: Sequence[Series], x_name: str, y_max: float, *, percent: bool = False, marks: Sequence[Mark] = (),
-    log_x: bool = False, x_last: str = "", caption: str = "",
+    log_x: bool = False, caption: str = "",
 ) -> str:  # fmt: skip
     """Lines over a common x. `percent`: y is a share of 1. Labels of marks stand in up to three rows above the
-    plot. With `log_x` all x are above 0. `x_last` names the end of the x axis, where it is no number."""
+    plot. With `log_x` all x are above 0."""
     points = [point for one in series for point in one.points]
     if not points:
         return empty(title)
@@ -162,14 +162,10 @@ def line_chart(
         parts.append(_line(LEFT, y_axis.at(tick), right, y_axis.at(tick), "grid"))
         name = f"{tick * 100:.0f} %" if percent else number(tick)
         parts.append(_text(LEFT - 8, y_axis.at(tick) + 4, name, "end"))
-    room = right - 95 if x_last else right
     for tick in x_axis.ticks:
-        if tick <= x_axis.high and x_axis.at(tick) <= room:
+        if tick <= x_axis.high and x_axis.at(tick) <= right:
             parts.append(_line(x_axis.at(tick), bottom, x_axis.at(tick), bottom + 4, "axis"))
             parts.append(_text(x_axis.at(tick), bottom + 18, number(tick), "middle"))
-    if x_last:
-        parts.append(_line(right, bottom, right, bottom + 4, "axis"))
-        parts.append(_text(right, bottom + 18, x_last, "end"))
     parts.append(_line(LEFT, bottom, right, bottom, "axis"))
     parts.append(_text((LEFT + right) / 2, height - 8, x_name, "middle", "name"))
     for at, mark in enumerate(sorted(marks, key=lambda mark: mark.x)):
@@ -242,33 +238,6 @@ def span_chart(title: str, rows: Sequence[tuple[str, float, float, float]], capt
         )
     note = caption or "circle p50, square p99, triangle p999"
     return figure(title, _svg(bottom + 24, title, parts), note)
-
-
-def hit_rate_curve(curves: Mapping[int, Sequence[tuple[int | None, float]]], caption: str = "") -> str:
-    """Hit rate against capacity, a line per group size: group size in blocks -> (capacity in slots, hit
-    rate), in rising capacity. A capacity None, unbounded, is drawn as the end of the line, at four
-    times the largest bound."""
-    bounds = [capacity for points in curves.values() for capacity, _ in points if capacity is not None]
-    end = 4 * max(bounds, default=1)
-    series = [
-        Series(
-            f"{size} block{'s' if size > 1 else ''} per group",
-            [(end if capacity is None else capacity, rate) for capacity, rate in points],
-        )
-        for size, points in sorted(curves.items())
-    ]
-    top = max((rate for points in curves.values() for _, rate in points), default=0.0)
-    unbounded = any(capacity is None for points in curves.values() for capacity, _ in points)
-    return line_chart(
-        "Hit rate by capacity and group size",
-        series,
-        "capacity, slots of one block",
-        top,
-        percent=True,
-        log_x=True,
-        x_last="unbounded" if unbounded else "",
-        caption=caption or "Larger groups cost fewer records and fewer messages, and share less.",
-    )
 
 
 STYLE = """

@@ -262,13 +262,3 @@ def to_line(request: TraceRequest) -> str:
         )
         + "\n"
     )
-
-
-def write_trace(path: str | Path, requests: Iterable[TraceRequest]) -> int:
-    """Write a trace; returns the number of requests. Raises `OSError` if the file cannot be written."""
-    written = 0
-    with open(path, "w", encoding="utf-8", newline="\n") as stream:
-        for request in requests:
-            stream.write(to_line(request))
-            written += 1
-    return written

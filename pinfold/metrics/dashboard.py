@@ -1,7 +1,7 @@
 """Grafana's dashboard, made from the names: `python -m pinfold.metrics.dashboard > deploy/dashboard.json`.
 
 A panel for each metric, under the subject that it belongs to, and above them what one looks at first. So no name is missing, and
-none is dead. `docs/dashboard.py` draws a picture of it.
+none is dead.
 """
 
 from __future__ import annotations

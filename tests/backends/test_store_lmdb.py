@@ -167,7 +167,8 @@ def test_a_store_is_made_where_nothing_is_and_syncs_every_commit(tmp_path: Path)
     with LmdbStore(tmp_path / "a" / "b", KIT_SCHEMA, owner="node/n1", shard=3, store_id="ab" * 16) as store:
         assert store.identity.medium == "lmdb 0.9"
         assert (store.identity.owner, store.identity.shard, store.identity.store_id) == ("node/n1", 3, "ab" * 16)
-        assert store._database.synced
+        flags = store._database._env.flags()
+        assert (flags["sync"], flags["metasync"], flags["writemap"]) == (True, True, False)
 
 
 def test_what_is_not_there_is_missing(tmp_path: Path) -> None:

@@ -138,4 +138,5 @@ def test_c92_lmdb_a_full_disk_is_an_answer_and_not_the_end_of_the_process(tmp_pa
     assert said("fill", tmp_path / "s", 400_000) == ["NOT_DONE StoreFull True", "NOT_DONE True", "DONE True", "True"]
     with LmdbStore(tmp_path / "s", KIT_SCHEMA) as store:
         assert not store._database._env.flags()["writemap"]
-        assert store._database.synced
+        flags = store._database._env.flags()
+        assert (flags["sync"], flags["metasync"], flags["writemap"]) == (True, True, False)

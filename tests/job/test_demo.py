@@ -26,9 +26,10 @@ from pinfold.job.client import ClientJob, ReplayingClient
 from pinfold.job.demo import JobOptions, JobRun, Room
 from pinfold.job.faults import NAMES, Plan, Progress
 from pinfold.job.report import Fault, Report, Tally
-from pinfold.job.trace import TraceError, write_trace
+from pinfold.job.trace import TraceError
 from pinfold.job.workload import Family, generate, payload
 from pinfold.processes.cluster import LocalCluster
+from tests.trace_files import write_trace
 
 ROOT = Path(__file__).resolve().parents[2]
 

@@ -4,7 +4,6 @@ import json
 import re
 import xml.etree.ElementTree as ET
 from html.parser import HTMLParser
-from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -248,20 +247,6 @@ def test_lines_are_drawn_to_scale() -> None:
     for step, lines in ((2, [14, 4, 29]), (10, [2, 5])):  # a line with few points has dots, too
         gap = [(at, float("nan") if at in (0, 30, 40) else 1.0) for at in range(0, 100, step)]
         assert [len(line) for line in places(plot.line_chart("l", [plot.Series("s", gap)], "x", 1.0))] == lines
-
-
-def test_the_curve_of_hit_rates_has_a_line_for_each_group_size_and_ends_unbounded() -> None:
-    curves: dict[int, list[tuple[int | None, float]]] = {
-        4: [(100, 0.1), (1_000, 0.25), (None, 0.3)],
-        1: [(100, 0.2), (1_000, 0.35), (None, 0.37)],
-    }
-    chart = plot.hit_rate_curve(curves)
-    one, four = places(chart)
-    assert all(upper[1] < lower[1] for upper, lower in zip(one, four, strict=True)), "one block a group is above"
-    assert all(left[0] < right[0] for left, right in pairwise(one))
-    words = Reader(plot.page("Hit rate", "", [plot.charts([chart])])).words
-    assert {"1 block per group", "4 blocks per group", "unbounded"} <= set(words)
-    assert "nothing happened" in plot.hit_rate_curve({})
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,8 @@ from hypothesis import strategies as st
 
 from pinfold.core.errors import PinfoldError
 from pinfold.job import trace
-from pinfold.job.trace import TraceError, TraceRequest, parse_request, read_trace, to_line, write_trace
+from pinfold.job.trace import TraceError, TraceRequest, parse_request, read_trace, to_line
+from tests.trace_files import write_trace
 
 GOOD = {"timestamp": 5, "input_length": 1025, "output_length": 7, "hash_ids": [3, 1, 4]}
 

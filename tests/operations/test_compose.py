@@ -5,11 +5,9 @@ from __future__ import annotations
 import json
 import os
 import re
-import runpy
 import shlex
 import shutil
 import subprocess
-import time
 import urllib.parse
 import urllib.request
 from collections.abc import Iterator
@@ -20,8 +18,7 @@ from typing import Any
 import pytest
 import yaml
 
-from pinfold.metrics import SUBJECTS
-from tests.operations.test_deploy import DEPLOY, tool
+from tests.operations.test_deploy import DEPLOY, asked, tool
 from tests.running import PINFOLD, below, network, until
 
 COMPOSE = yaml.safe_load((DEPLOY / "compose.yml").read_text())
@@ -143,8 +140,10 @@ def test_metrics_arrive_each_panel_is_answered_and_alarms_ring_when_a_node_is_ki
         until(lambda: machine.ringing() == set(), "nothing rings any more")
         n2.kill()
         until(lambda: machine.ringing() == {"PinfoldDown", "PinfoldNodeAway"}, "both alarms ring")
-        draw = runpy.run_path(str(DEPLOY.parent / "docs" / "dashboard.py"))["draw"]
-        assert "PinfoldNodeAway" in draw(machine.prometheus, time.time(), len(SUBJECTS) + 1)
+        for expression in asked():
+            query = urllib.parse.urlencode({"query": expression})
+            with urllib.request.urlopen(f"{machine.prometheus}/api/v1/query?{query}", timeout=5) as response:
+                assert json.load(response)["status"] == "success", expression
         for process in (n1, directory):
             process.terminate()
             assert process.wait(60) == 0

@@ -11,7 +11,7 @@ import pytest
 from benchmarks import engine_load, full_cache, peers, show
 from benchmarks.measure import Found, Side, Size, Slice, compare
 
-TINY = Size(rounds=2, slice_s=0.01, cycles=64, transfers=1, groups=2_000, churn=200, replays=1)
+TINY = Size(rounds=2, slice_s=0.01, cycles=64, transfers=1, groups=2_000, churn=200)
 
 
 def side(name: str, rates: list[int], turns: list[str]) -> Side:

@@ -6,8 +6,17 @@ from hypothesis import strategies as st
 
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.ids import Runs
-from pinfold.core.node.allocator import PAGE_SLOTS, Slots, give, lift, new_slots, page_slots, pages_of, quarantine, take
+from pinfold.core.node.allocator import PAGE_SLOTS, Slots, give, lift, new_slots, page_slots, quarantine, split, take
 from tests.node_world import slots_in
+
+
+def pages_of(runs, capacity):
+    """All pages, with the bits of `runs` set."""
+    size = page_slots(capacity)
+    pages = [0] * -(-capacity // size)
+    for number, bits in split(runs, size):
+        pages[number] |= bits
+    return tuple(pages)
 
 
 def taken(slots: Slots, count: int) -> tuple[Slots, Runs]:
