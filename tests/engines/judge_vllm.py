@@ -9,6 +9,7 @@ import os
 import uuid
 from pathlib import Path
 from typing import Any
+from unittest.mock import DEFAULT, patch
 
 import vllm.v1.kv_offload.tiering.fs.manager as theirs
 
@@ -30,7 +31,9 @@ class Judged(PinfoldTier):
 
     def __init__(self, *given: Any, root_dir: str, n_read_threads: int = 0, n_write_threads: int = 0, **more: Any) -> None:
         tenant = uuid.uuid5(uuid.NAMESPACE_URL, f"{os.getpid()}{root_dir}").hex
-        super().__init__(*given, endpoint=os.environ["PINFOLD_ENDPOINT"], tenant=tenant, timeout="4s", **more)
+        # Their tests have a mock spec and no workers.
+        with patch.multiple("pinfold.engines.vllm.tier", check_scheduler=DEFAULT, check_standalone_tier=DEFAULT):
+            super().__init__(*given, endpoint=os.environ["PINFOLD_ENDPOINT"], tenant=tenant, timeout="4s", **more)
         self.file_mapper = Names(root_dir)
         self._standalone = False  # their tests call drain_jobs() to wait, not to reset
 

@@ -21,6 +21,10 @@ class Engine:
         self.llm = LLM(str(model), **SMALL | options)
         self.core = self.llm.llm_engine.engine_core.engine_core
 
+    def warm_up(self):
+        """Allocate the buffers between pipeline stages, which nothing else does in eager mode on a CPU."""
+        self.llm.collective_rpc("execute_dummy_batch")
+
     def ask(self, prompt, lora=None, salt=None, params=None, tokens=8, settle=True):
         extra = params and {"kv_transfer_params": params}
         how = SamplingParams(temperature=0, max_tokens=tokens, ignore_eos=True, logprobs=0, detokenize=False, extra_args=extra)

@@ -59,8 +59,8 @@ def pasted(page: str, endpoint: str) -> list[str]:
     return shlex.split(command.replace("\\\n", "").replace("tcp://HOST:7400", endpoint))
 
 
-def make_model(folder, seed=7, family="Llama"):
-    """A random model of two layers."""
+def make_model(folder, seed=7, family="Llama", **overrides):
+    """A random model, by default of two layers."""
     import torch
     import transformers
 
@@ -69,8 +69,11 @@ def make_model(folder, seed=7, family="Llama"):
         "hidden_size": 256, "intermediate_size": 512, "num_hidden_layers": 2, "num_attention_heads": 4, "num_key_value_heads": 2,
         "vocab_size": 1_000, "max_position_embeddings": 4_096, "bos_token_id": 1, "eos_token_id": 2, "initializer_range": 0.2,
     }  # fmt: skip
-    config = getattr(transformers, f"{family}Config")(**shape | FAMILIES[family])
-    getattr(transformers, f"{family}ForCausalLM")(config).to(torch.float32).save_pretrained(folder)
+    config = getattr(transformers, f"{family}Config")(**shape | FAMILIES[family] | overrides)
+    model = getattr(transformers, f"{family}ForCausalLM")(config).to(torch.float32)
+    if family == "Gemma2":  # with large tied embeddings, it repeats its last token even if the KV is wrong
+        model.model.embed_tokens.weight.data *= 0.03
+    model.save_pretrained(folder)
     return folder
 
 

@@ -13,5 +13,6 @@ NEWEST = ROOT / "build" / "newest"
 def test_the_newest_vllm_and_sglang():
     assert (NEWEST / "vllm").is_dir()
     assert (NEWEST / "sglang").is_dir()
-    command = [sys.executable, "-m", "pytest", "-q", "tests/engines/test_vllm_tier.py", "tests/engines/test_sglang.py"]
+    files = [f"tests/engines/test_{name}.py" for name in ("vllm_tier", "vllm_guards", "sglang")]
+    command = [sys.executable, "-m", "pytest", "-q", "-m", "not nightly", *files]
     subprocess.run(command, cwd=ROOT, env=os.environ | {"PYTHONPATH": str(NEWEST), "VLLM_TARGET_DEVICE": "cpu"}, check=True)

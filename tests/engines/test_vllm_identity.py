@@ -45,7 +45,7 @@ TABLE = [
     row("the two fp8", {"kv_cache_dtype": "fp8_e4m3", **HALF}, {"kv_cache_dtype": "fp8_e5m2"}, 0, SLOW, FP8),
     row("cache salt", {}, {"salt": "salt"}, 0, SLOW),
     row("PYTHONHASHSEED", {}, {"environment": {"PYTHONHASHSEED": "4711"}}, 0, SLOW),
-    row("sliding window", GEMMA, {}, ALL),
+    row("sliding window", GEMMA, {}, 576),  # chunks of one block
     row("MLA", MLA, {}, ALL, SLOW),
 ]
 

@@ -19,20 +19,26 @@ KEYS = [bytes([number]) * 32 + bytes(4) for number in range(4)]
 class Manager:
     """Drives the manager as vLLM's scheduler does."""
 
-    def __init__(self, options, *, name="m", dtype="float16", workers=1, layout="LBHNC", per_chunk=1, size=1 << 16):
+    def __init__(self, options, *, name="m", dtype="float16", workers=1, layout="LBHNC", per_chunk=1, size=1 << 16, local=True):
         from vllm.v1.kv_offload import base, config
+        from vllm.v1.kv_offload.cpu.shared_offload_region import SharedOffloadRegion
         from vllm.v1.kv_offload.tiering.spec import TieringOffloadingSpec
 
         parallel = {each.name: int("size" in each.name) for each in fields(config.OffloadingParallelConfig)}
         parallel |= {name: workers for name in parallel if name.endswith(("world_size", "tp_size"))}
         tier = {"type": "PinfoldTier", "module_path": "pinfold.engines.vllm"} | options
-        self.manager = TieringOffloadingSpec(config.OffloadingConfig(
+        spec = TieringOffloadingSpec(config.OffloadingConfig(
             groups=(config.OffloadingGroupConfig(16, ("l0", "l1"), 0),), worker_kv_bytes_per_block=size // workers // per_chunk,
             enable_kv_cache_events=True, extra_config={"cpu_bytes_to_use": 4 * size, "secondary_tiers": [tier]},
             engine_id=os.urandom(8).hex(), model=config.OffloadingModelConfig(name, dtype), kv_cache_layout=layout,
             cache=config.OffloadingCacheConfig(16, per_chunk),
             parallel=config.OffloadingParallelConfig(**parallel | {"is_parallelism_agnostic": True}),
-        )).get_manager()  # fmt: skip
+        ))  # fmt: skip
+        with ExitStack() as stack:
+            if local:  # a worker on this host creates the pool before the scheduler starts
+                worker = SharedOffloadRegion(spec.config.engine_id, spec.num_chunks, 0, size, spec.cpu_page_size_per_worker)
+                stack.callback(worker.cleanup)
+            self.manager = spec.get_manager()
         self.base, self.size, [self.tier] = base, size, self.manager.secondary_tiers
         self.trigger = {"trigger": base.StoreTrigger.ON_COMPUTE} if hasattr(base, "StoreTrigger") else {}
 
@@ -102,12 +108,37 @@ def test_a_chunk_above_64_mib(engine):
 
 @pytest.mark.parametrize(
     "change",
-    [{"name": "n"}, {"dtype": "bfloat16"}, {"workers": 2}, {"layout": "LBNHC"}, {"per_chunk": 2}, {"options": {"revision": "2"}}],
+    [{"name": "n"}, {"dtype": "bfloat16"}, {"layout": "LBNHC"}, {"size": 1 << 17}, {"options": {"revision": "2"}}],
     ids=str,
 )
 def test_different_engines_share_nothing(engine, change):
     content = engine().store()
     assert (engine(**change).load(), engine().load()) == ([], content)
+
+
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        ({"workers": 2}, "2 workers share one host and have equal pipeline stages; use PinfoldConnector"),
+        ({"per_chunk": 2}, "chunks of 2 blocks are completely filled; remove blocks_per_chunk"),
+        ({"local": False}, "no worker has created the staging pool .* on the scheduler's host"),
+    ],
+)
+def test_a_tier_refuses_configurations_that_may_have_incomplete_chunks(engine, change, message):
+    with pytest.raises(ValueError, match=f"^pinfold: .*{message}"):
+        engine(**change)
+
+
+def test_chunks_of_releases_without_a_chunk_format_are_not_found(engine, monkeypatch):
+    from pinfold.engines.vllm.model import layout_parts
+
+    def earlier_parts(*args):
+        return {name: part for name, part in layout_parts(*args).items() if name != "chunk_format"}
+
+    with monkeypatch.context() as earlier_release:
+        earlier_release.setattr("pinfold.engines.vllm.tier.layout_parts", earlier_parts)
+        assert engine().store() == engine().load()
+    assert engine().load() == []
 
 
 def test_a_tier_without_a_revision_warns(engine, caplog, monkeypatch):
@@ -188,6 +219,9 @@ def test_the_connector_builds_its_identity_from_a_real_configuration(model, shar
 
     names = [name(), drafted(1), drafted(2), name(load_format="safetensors"), name(quantization="fp8")]
     names += [name(kv_cache_dtype=dtype) for dtype in ("fp8_e4m3", "fp8_e5m2")]
+    with monkeypatch.context() as partitioned:
+        partitioned.setenv("VLLM_PP_LAYER_PARTITION", "2")
+        names.append(name())
     assert len(set(names)) == len(names)
     assert [name(max_model_len=512), drafted(1)] == names[:2]
     for bad, message in ((config(""), "needs an endpoint"), (config(extra={"revison": "1"}), "did you mean 'revision'")):

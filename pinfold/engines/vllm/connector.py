@@ -7,11 +7,13 @@ from difflib import get_close_matches
 from functools import partial
 from typing import Any, Final
 
+from vllm.distributed.kv_transfer.kv_connector.v1 import KVConnectorRole
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading.config import build_offloading_config
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading_connector import OffloadingConnector
 from vllm.platforms import current_platform
 from vllm.v1.kv_offload.base import make_offload_key
 
+from .guards import check_workers, gather_workers, may_skip_blocks
 from .model import Adapters, log
 from .tier import PinfoldTier
 
@@ -34,7 +36,10 @@ class PinfoldConnector(OffloadingConnector):
 
     def __init__(self, vllm_config: Any, role: Any, kv_cache_config: Any) -> None:
         config = _with_tier(vllm_config)
-        _set_default_sizes(config, kv_cache_config)
+        offloading = build_offloading_config(config, kv_cache_config)
+        if role == KVConnectorRole.WORKER:
+            check_workers(gather_workers(offloading.worker_kv_bytes_per_block))
+        _set_sizes(config, offloading, kv_cache_config)
         super().__init__(config, role, kv_cache_config)
         self._adapters = Adapters(config)
 
@@ -112,11 +117,20 @@ def _with_tier(vllm_config: Any) -> Any:
     return config
 
 
-def _set_default_sizes(config: Any, kv_cache_config: Any) -> None:
-    """The scheduler and every worker compute the same values."""
-    extra, offloading = config.kv_transfer_config.kv_connector_extra_config, build_offloading_config(config, kv_cache_config)
+def _set_sizes(config: Any, offloading: Any, kv_cache_config: Any) -> None:
+    """Set the sizes of a chunk and of the staging pool. The scheduler and every worker compute the same values."""
+    extra = config.kv_transfer_config.kv_connector_extra_config
     block_tokens = [group.tokens_per_block for group in offloading.groups]
-    if "block_size" not in extra:
+    if any(may_skip_blocks(kv_cache_config.kv_cache_groups[group.group_id]) for group in offloading.groups):
+        # vLLM stores a chunk even if some of its blocks are missing. A chunk of one block is either complete or not stored.
+        if offloading.cache.blocks_per_chunk > 1:
+            log.warning_once(
+                "pinfold: using chunks of 1 block instead of %d, because this model's KV cache skips blocks; "
+                "remove blocks_per_chunk and block_size from kv_connector_extra_config", offloading.cache.blocks_per_chunk,
+            )  # fmt: skip
+        extra.pop("block_size", None)
+        extra["blocks_per_chunk"] = 1
+    elif "block_size" not in extra:
         extra.setdefault("blocks_per_chunk", max(1, CHUNK_TOKENS // max(block_tokens)))
     blocks = sum(-(-config.model_config.max_model_len // tokens) for tokens in block_tokens)
     prompt_bytes = blocks * offloading.worker_kv_bytes_per_block * offloading.parallel.world_size

@@ -26,6 +26,8 @@ from ..identity import (
 )
 
 TESTED: Final = ("0.32.0", "0.35.0")
+CHUNK_FORMAT: Final = 2
+"""Part of every identity. Increment it when chunks that earlier releases stored must not be loaded."""
 log = init_logger("vllm.pinfold")
 
 
@@ -38,6 +40,7 @@ def layout_parts(spec: Any, chunk_bytes: int) -> dict[str, Any]:
     fields["kv_cache_groups"] = digest(fields["kv_cache_groups"])  # lists every layer, too long for the log
     return {
         "engine": check_version("vLLM", __version__, TESTED, log),
+        "chunk_format": CHUNK_FORMAT,
         "layout": fields | {"rank": mapper.rank, "order": spec.config.kv_cache_layout, "chunk_bytes": chunk_bytes},
         "PYTHONHASHSEED": os.environ.get("PYTHONHASHSEED"),
     }
@@ -73,6 +76,7 @@ def engine_identity(config: Any, layout: dict[str, Any], *, model: str, revision
         ),
         "attention": _attention_parts(config),
         "draft": _draft_parts(config),
+        "VLLM_PP_LAYER_PARTITION": os.environ.get("VLLM_PP_LAYER_PARTITION"),  # the layout lists only the first stage's layers
     }  # fmt: skip
     return Identity(
         model or name_of(target), parts, lambda: _weights(config, target, load), revision=revision, revision_file=revision_file,

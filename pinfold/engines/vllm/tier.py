@@ -33,6 +33,7 @@ from ...settings.units import parse_duration_ms
 from ..chunks import Chunks, block_count, meaning
 from ..identity import check_names
 from ..inventory import Entry, Inventory
+from .guards import check_scheduler, check_standalone_tier
 from .model import engine_identity, layout_parts, log, name_of, tier_identity
 
 try:
@@ -106,6 +107,9 @@ class PinfoldTier(SecondaryTierManager):
         check_names(tenant=tenant, handoff_wait=handoff_wait)
         self._tenant, self._handoff_s = tenant, parse_duration_ms(handoff_wait) / 1_000
         self._standalone = vllm_config is None
+        if self._standalone:
+            check_standalone_tier(offloading_spec)
+        check_scheduler(offloading_spec)
         path = offloading_spec.config.model.name if self._standalone else name_of(vllm_config.model_config)
         identify = partial(tier_identity, path) if self._standalone else partial(engine_identity, vllm_config)
         layout = layout_parts(offloading_spec, self.block_size_bytes)
