@@ -24,7 +24,7 @@ MUTANT_FLAGS ?=
 MUTATION_FLAGS ?=
 FIND_FLAGS ?=
 
-.PHONY: setup newest demo soak test torch transformers demo-transformers gpu engines lint types explore check check-full prove spec mutants mutants-full mutation find bench play reference docs release clean
+.PHONY: setup newest demo soak test torch transformers demo-transformers gpu engines format lint types explore check check-full prove spec mutants mutants-full mutation find bench play reference docs release clean
 
 setup: $(STAMP)
 
@@ -82,15 +82,20 @@ demo-transformers: transformers
 gpu: $(STAMP)
 	@$(BIN)/python -c 'import torch; assert torch.cuda.is_available()' 2>/dev/null || { \
 	  echo "make gpu needs a GPU and a CUDA build of torch in $(VENV)." >&2; exit 1; }
-	PINFOLD_DEVICE=cuda $(BIN)/python -m pytest tests/backends/test_tier_hbm.py tests/api/test_transformer.py \
-	  tests/api/test_cuda.py tests/api/test_tensors.py tests/api/test_transformers_adapter.py $(PYTEST_FLAGS)
+	PINFOLD_DEVICE=cuda $(BIN)/python -m pytest tests/backends/test_tier_hbm.py tests/client/test_transformer.py \
+	  tests/client/test_cuda.py tests/client/test_tensors.py tests/client/test_transformers_adapter.py $(PYTEST_FLAGS)
 	PINFOLD_DEVICE=cuda $(BIN)/python -m benchmarks first_token --write docs/performance.md
 
 # Test real inference engines in a separate environment (4 GB). TORCH_INDEX: a package index with CPU builds of torch.
 engines:
 	PYTHON=$(PYTHON) tests/engines/run
 
+format: $(STAMP)
+	$(BIN)/ruff check --select I --fix .
+	$(BIN)/ruff format .
+
 lint: $(STAMP)
+	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 
 types: $(STAMP)

@@ -1,8 +1,9 @@
 """The metadata store interface: durable records with atomic commits.
 
-A commit can fail in two ways. A failure that a retry, more space or a restart may fix is returned as an `Outcome`, with the cause
-in `failure`. Any other failure (an invalid write, a fenced or closed handle) raises a `StoreError`, and nothing is applied.
-docs/reference/errors.md lists the exceptions and their exit codes.
+A commit can fail in two ways. A failure that a retry, more space or a restart may fix is returned
+as an `Outcome`, with the cause in `failure`. Any other failure (an invalid write, a fenced or
+closed handle) raises a `StoreError`, and nothing is applied. docs/reference/errors.md lists the
+exceptions and their exit codes.
 """
 
 from __future__ import annotations
@@ -14,9 +15,9 @@ from typing import Any, Final, Self
 
 from attrs import define
 
-from ..core.driver import Outcome
-from ..core.effects import Write
-from ..core.errors import WorldError
+from pinfold.core.driver import Outcome
+from pinfold.core.effects import Write
+from pinfold.core.errors import WorldError
 
 STORE_FORMAT: Final = 1
 """Version of the layout of tables, keys and records. A store with a higher version is rejected."""
@@ -36,19 +37,27 @@ class StoreMissing(StoreError):
 
 
 class StoreForeign(StoreError):
-    """The path holds unrelated files, another program's database, or the store of another shard or owner. Nothing was written."""
+    """The path holds unrelated files, another program's database, or the store of another shard or
+    owner. Nothing was written.
+    """
 
     exit_code = 2
 
 
 class StoreCopied(StoreError):
-    """The metadata store is a copy, so the original may have newer state. Run `pinfold restore`. Nothing was changed."""
+    """The metadata store is a copy, so the original may have newer state.
+
+    Run `pinfold restore`. Nothing was changed.
+    """
 
     exit_code = 5
 
 
 class StoreVersion(StoreError):
-    """This version of pinfold cannot read the format of the store or of a record. Nothing was changed."""
+    """This version of pinfold cannot read the format of the store or of a record.
+
+    Nothing was changed.
+    """
 
     exit_code = 2
 
@@ -66,30 +75,46 @@ class StoreLibraryMissing(StoreError, ImportError):
 
 
 class StoreBusy(StoreError):
-    """Another writer, in this or another process, has the store open. Opening does not wait for it."""
+    """Another writer, in this or another process, has the store open. Opening does not wait for
+    it.
+    """
 
 
 class StoreUnreachable(StoreError):
-    """No etcd member responded in time. Check `etcd.endpoints`, the TLS settings, and that a majority of members is running."""
+    """No etcd member responded in time.
+
+    Check `etcd.endpoints`, the TLS settings, and that a majority of members is running.
+    """
 
     exit_code = 4
 
 
 class StoreFull(StoreError):
-    """The store or its disk is full. The commit was not applied and can be retried. Also reported through `failure`."""
+    """The store or its disk is full.
+
+    The commit was not applied and can be retried. Also reported through `failure`.
+    """
 
 
 class StoreDamaged(StoreError):
-    """The stored metadata is corrupt. The message names the table and key if known. A corrupt store is never served in part:
-    restore a backup."""
+    """The stored metadata is corrupt.
+
+    The message names the table and key if known. A corrupt store is never served in part: restore a
+    backup.
+    """
 
 
 class StoreUnfit(StoreError):
-    """A write has an unknown table, or a key or record that would not round-trip. This is a caller bug. Nothing was committed."""
+    """A write has an unknown table, or a key or record that would not round-trip.
+
+    This is a caller bug. Nothing was committed.
+    """
 
 
 class StoreClosed(StoreError):
-    """A store handle was used after `close`, in a forked child, or for writing when it is read-only."""
+    """A store handle was used after `close`, in a forked child, or for writing when it is
+    read-only.
+    """
 
 
 class ScanInterrupted(StoreError):
@@ -97,7 +122,10 @@ class ScanInterrupted(StoreError):
 
 
 class StoreFenced(StoreError):
-    """A later term has claimed the store, or the claimed term is not the highest. This handle can no longer commit."""
+    """A later term has claimed the store, or the claimed term is not the highest.
+
+    This handle can no longer commit.
+    """
 
     exit_code = 5
 
@@ -113,8 +141,12 @@ class StoreUncertain(StoreError):
 
 @define(frozen=True)
 class StoreIdentity:
-    """Identifies a metadata store. `store_id` is given or generated once (32 hex digits) and is preserved by backups. `owner` is
-    the peer name of the owning state machine, or "". `medium` names the storage engine and its file format."""
+    """Identifies a metadata store.
+
+    `store_id` is given or generated once (32 hex digits) and is preserved by backups. `owner` is
+    the peer name of the owning state machine, or "". `medium` names the storage engine and its file
+    format.
+    """
 
     store_id: str
     shard: int = 0
@@ -124,10 +156,12 @@ class StoreIdentity:
 
 
 class MetadataStore(ABC):
-    """Durable records in named tables, with one writer per handle. `pinfold.testing.StoreConformance` tests this contract.
+    """Durable records in named tables, with one writer per handle.
+    `pinfold.testing.StoreConformance` tests this contract.
 
-    Keys are str, bytes, 64-bit int, or tuples of such ints. A record is an attrs object of its table's class, or a tuple of plain
-    values if the schema specifies `tuple`. Methods may be called from any thread, one call at a time.
+    Keys are str, bytes, 64-bit int, or tuples of such ints. A record is an attrs object of its
+    table's class, or a tuple of plain values if the schema specifies `tuple`. Methods may be called
+    from any thread, one call at a time.
     """
 
     @property
@@ -158,30 +192,36 @@ class MetadataStore(ABC):
         An implementation must:
 
         - be atomic across any crash;
-        - return DONE only if the commit is durable (DUR-1), NOT_DONE only if it can never take effect, and UNKNOWN otherwise;
+        - return DONE only if the commit is durable (DUR-1), NOT_DONE only if it can never take
+          effect, and UNKNOWN otherwise;
         - reject all calls after UNKNOWN, and keep no reference to a record;
         - check in the same transaction that no other handle has claimed a later term (FENCE-1).
 
-        An empty commit is DONE. Deleting a missing key is not an error. A commit should support 10,000 writes. Raises StoreUnfit,
-        StoreFenced, StoreClosed or StoreUncertain, in which case nothing was applied.
+        An empty commit is DONE. Deleting a missing key is not an error. A commit should support
+        10,000 writes. Raises StoreUnfit, StoreFenced, StoreClosed or StoreUncertain, in which case
+        nothing was applied.
         """
 
     @abstractmethod
     def scan(self) -> Iterator[tuple[str, Any, Any]]:
-        """Yield each `(table, key, record)` of one snapshot, ordered by table name and then by `shapes.encode_key`.
+        """Yield each `(table, key, record)` of one snapshot, ordered by table name and then by
+        `shapes.encode_key`.
 
-        Must return exactly what was committed, as new objects of the same types (named tuples and enums in keys become tuples and
-        ints), and must fail rather than omit a record. Should use bounded memory.
+        Must return exactly what was committed, as new objects of the same types (named tuples and
+        enums in keys become tuples and ints), and must fail rather than omit a record. Should use
+        bounded memory.
 
         Raises StoreDamaged, StoreVersion, StoreClosed, StoreUncertain or ScanInterrupted.
         """
 
     @abstractmethod
     def fence(self, term: int) -> None:
-        """Durably claim `term`, after which only this handle may commit. Claiming the handle's own term again has no effect.
+        """Durably claim `term`, after which only this handle may commit. Claiming the handle's own
+        term again has no effect.
 
-        Must raise StoreFenced unless the term is higher than all claimed terms: two processes that start from the same state
-        choose the same term, and only one may win. A handle without a term may commit only while no term has been claimed.
+        Must raise StoreFenced unless the term is higher than all claimed terms: two processes that
+        start from the same state choose the same term, and only one may win. A handle without a
+        term may commit only while no term has been claimed.
         """
 
     @abstractmethod
@@ -189,7 +229,10 @@ class MetadataStore(ABC):
         """Close the store. Must be idempotent, and must not be required for durability."""
 
     def load(self) -> dict[str, dict[Any, Any]]:
-        """Return all records by table and key, with a dictionary for each table of the schema. Raises like `scan`."""
+        """Return all records by table and key, with a dictionary for each table of the schema.
+
+        Raises like `scan`.
+        """
         attempt = 1
         while True:
             found: dict[str, dict[Any, Any]] = {table: {} for table in self.tables}
@@ -205,5 +248,10 @@ class MetadataStore(ABC):
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
         self.close()

@@ -1,7 +1,8 @@
 """Checksums of blocks, by the name that a `Spec` carries. The only module that imports xxhash.
 
-A checksum is a non-negative integer of at most 63 bits, so that the plain form can carry it. Checksums detect accidents, not
-adversaries; a manifest hash over them (`core.ids.manifest_hash`) is as strong as they are.
+A checksum is a non-negative integer of at most 63 bits, so that the plain form can carry it.
+Checksums detect accidents, not adversaries; a manifest hash over them (`core.ids.manifest_hash`) is
+as strong as they are.
 """
 
 from __future__ import annotations
@@ -12,16 +13,17 @@ from functools import cache
 from hashlib import blake2b, shake_128
 from typing import Any, Final
 
-from ..core.ids import SLOT_BYTES
-from .tier import TierRefused
+from pinfold.backends.tier import TierRefused
+from pinfold.core.ids import SLOT_BYTES
 
 Checksum = Callable[[Any], int]
 """From a flat buffer of bytes to its checksum."""
 
 _PIECE_BYTES: Final = 2**16
 _HELD_BYTES_MAX: Final = 2**24
-"""xxhash lets go of Python's lock for more than a piece. In a process that is busy, as engines are, it takes 5 ms to get it back,
-and the sum of 16 MiB less than one."""
+"""xxhash lets go of Python's lock for more than a piece. In a process that is busy, as engines are,
+it takes 5 ms to get it back, and the sum of 16 MiB less than one.
+"""
 
 MASK_63: Final = 2**63 - 1
 
@@ -35,7 +37,8 @@ def _xxh3() -> Checksum:
         from xxhash import xxh3_64, xxh3_64_intdigest
     except ImportError:
         raise TierRefused(
-            "the checksum 'xxh3' needs the package xxhash: pip install 'pinfold[tiers]', or use 'crc32'"
+            "the checksum 'xxh3' needs the package xxhash: pip install 'pinfold[tiers]', or use "
+            "'crc32'"
         ) from None
 
     def xxh3(buffer: Any) -> int:
@@ -51,8 +54,10 @@ def _xxh3() -> Checksum:
 
 
 ON_DEVICE: Final = "dot63"
-"""A checksum that a GPU computes with two tensor operations. The block is zero-padded to whole slots. Each slot's little-endian
-int32 words are multiplied by fixed, odd, pseudorandom weights and summed modulo 2**64. The host hashes these slot sums."""
+"""A checksum that a GPU computes with two tensor operations. The block is zero-padded to whole
+slots. Each slot's little-endian int32 words are multiplied by fixed, odd, pseudorandom weights and
+summed modulo 2**64. The host hashes these slot sums.
+"""
 
 
 def dot_weights() -> bytearray:
@@ -70,11 +75,17 @@ def _dot63() -> Checksum:
     try:
         import numpy
     except ImportError:
-        raise TierRefused(f"the checksum {ON_DEVICE!r} needs the package numpy: pip install 'pinfold[tiers]'") from None
+        raise TierRefused(
+            f"the checksum {ON_DEVICE!r} needs the package numpy: pip install 'pinfold[tiers]'"
+        ) from None
     weights = numpy.frombuffer(dot_weights(), "<i8")
 
     def slot_sums(slots: Any) -> bytes:
-        return bytes(numpy.einsum("ij,j->i", numpy.frombuffer(slots, "<i4").reshape(-1, len(weights)), weights).data)
+        return bytes(
+            numpy.einsum(
+                "ij,j->i", numpy.frombuffer(slots, "<i4").reshape(-1, len(weights)), weights
+            ).data
+        )
 
     def dot63(buffer: Any) -> int:
         view = memoryview(buffer)
@@ -85,7 +96,11 @@ def _dot63() -> Checksum:
     return dot63
 
 
-_MAKERS: Final[dict[str, Callable[[], Checksum]]] = {"crc32": _crc32, "xxh3": _xxh3, ON_DEVICE: _dot63}
+_MAKERS: Final[dict[str, Callable[[], Checksum]]] = {
+    "crc32": _crc32,
+    "xxh3": _xxh3,
+    ON_DEVICE: _dot63,
+}
 _made: dict[str, Checksum] = {}
 
 NAMES: Final = tuple(_MAKERS)
@@ -93,7 +108,10 @@ NAMES: Final = tuple(_MAKERS)
 
 
 def checksum(name: str) -> Checksum:
-    """The function for `Spec.checksum == name`. Raises TierRefused for an unknown name, or if its library is not there."""
+    """The function for `Spec.checksum == name`.
+
+    Raises TierRefused for an unknown name, or if its library is not there.
+    """
     made = _made.get(name)
     if made is None:
         maker = _MAKERS.get(name)

@@ -1,7 +1,9 @@
-"""A folder has one writer: a file in it is locked with flock(2) while he lives, and holds his process id.
+"""A folder has one writer: a file in it is locked with flock(2) while he lives, and holds his
+process id.
 
-The kernel drops the flock with the process that has it, so a killed writer needs no clean-up. Unlike fcntl locks it also holds
-between two handles of one process, through any path. A forked child inherits it, and lets go of its end.
+The kernel drops the flock with the process that has it, so a killed writer needs no clean-up.
+Unlike fcntl locks it also holds between two handles of one process, through any path. A forked
+child inherits it, and lets go of its end.
 """
 
 from __future__ import annotations
@@ -44,9 +46,13 @@ class WriterLock:
         _locks.add(self)
 
     def is_at_its_path(self) -> bool:
-        """False if the file was taken away, or another folder is there now: others would lock another one. Raises OSError."""
+        """False if the file was taken away, or another folder is there now: others would lock
+        another one. Raises OSError.
+        """
         try:
-            return self._descriptor >= 0 and os.path.samestat(os.fstat(self._descriptor), self._path.stat())
+            return self._descriptor >= 0 and os.path.samestat(
+                os.fstat(self._descriptor), self._path.stat()
+            )
         except FileNotFoundError:
             return False
 
@@ -70,7 +76,10 @@ class WriterLock:
         self.let_go()
 
     def let_go(self) -> None:
-        """Close this process's end, once. In a forked child the parent still holds the lock through its own."""
+        """Close this process's end, once.
+
+        In a forked child the parent still holds the lock through its own.
+        """
         descriptor, self._descriptor = self._descriptor, -1
         if descriptor >= 0:
             os.close(descriptor)
@@ -80,7 +89,9 @@ class WriterLock:
 
 
 def _flock(descriptor: int, kind: int) -> bool:
-    """Lock, or say no after LOCK_TRIES: a holder that only looks (`is_held`), or is just ending, is gone by then."""
+    """Lock, or say no after LOCK_TRIES: a holder that only looks (`is_held`), or is just ending, is
+    gone by then.
+    """
     for attempt in range(LOCK_TRIES):
         try:
             fcntl.flock(descriptor, kind | fcntl.LOCK_NB)
@@ -95,8 +106,9 @@ _locks: Final[weakref.WeakSet[WriterLock]] = weakref.WeakSet()
 
 
 def _after_fork_in_child() -> None:
-    """A child may not keep alive what its parent opened (C89): with the lock inherited, a dead parent's folder would stay locked
-    as long as the child lives."""
+    """A child may not keep alive what its parent opened (C89): with the lock inherited, a dead
+    parent's folder would stay locked as long as the child lives.
+    """
     for lock in _locks:
         lock.let_go()
 

@@ -1,7 +1,8 @@
 """Copies between a caller's torch tensors and flat bytes, ordered on the caller's CUDA streams.
 
-Current stream, current device and inference mode are per-thread state. `Streams` carries the streams to whichever thread copies.
-Copies always run in inference mode, which may write to both normal and inference tensors.
+Current stream, current device and inference mode are per-thread state. `Streams` carries the
+streams to whichever thread copies. Copies always run in inference mode, which may write to both
+normal and inference tensors.
 """
 
 from __future__ import annotations
@@ -27,8 +28,11 @@ class Streams:
         known = caller.by_device if caller is not None else {}
         self.by_device: dict[Any, Any] = {}
         for device in {tensor.device for tensor in tensors if tensor.is_cuda}:
-            with suppress(AssertionError):  # a tensor subclass can claim a device in a build without CUDA
-                self.by_device[device] = known[device] if device in known else _cuda.current_stream(device)
+            # A tensor subclass can claim a device in a build without CUDA.
+            with suppress(AssertionError):
+                self.by_device[device] = (
+                    known[device] if device in known else _cuda.current_stream(device)
+                )
 
     @contextmanager
     def copying(self) -> Iterator[None]:
@@ -40,12 +44,22 @@ class Streams:
             yield
 
     def staging(self, size: int) -> Any:
-        """Host memory for the copies. For CUDA it is pinned, and torch's host allocator recycles it."""
-        return torch.empty(size, dtype=torch.uint8, device="cpu", pin_memory=bool(self.by_device) and _cuda.is_available())
+        """Host memory for the copies.
+
+        For CUDA it is pinned, and torch's host allocator recycles it.
+        """
+        return torch.empty(
+            size,
+            dtype=torch.uint8,
+            device="cpu",
+            pin_memory=bool(self.by_device) and _cuda.is_available(),
+        )
 
 
 def is_dense(tensor: Any) -> bool:
-    return tensor.layout is torch.strided and not (tensor.is_meta or tensor.is_quantized or tensor.is_nested)
+    return tensor.layout is torch.strided and not (
+        tensor.is_meta or tensor.is_quantized or tensor.is_nested
+    )
 
 
 def in_place(tensor: Any) -> memoryview | None:
@@ -69,7 +83,10 @@ def pack(flat: Any, tensor: Any) -> None:
 
 
 def unpack(flat: Any, tensor: Any) -> None:
-    """Start copying the byte tensor `flat` into `tensor`. A larger tensor must be contiguous, and keeps its tail."""
+    """Start copying the byte tensor `flat` into `tensor`.
+
+    A larger tensor must be contiguous, and keeps its tail.
+    """
     if flat.nbytes < tensor.nbytes:
         tensor = _flat(tensor)[: flat.nbytes]
     tensor.copy_(_shaped(flat, tensor), non_blocking=tensor.is_cuda)
@@ -86,11 +103,16 @@ def split(flat: Any, parts: Sequence[Any]) -> Iterator[tuple[Any, Any]]:
 def stage(streams: Streams, sizes: Sequence[int]) -> list[Any]:
     """One staging allocation, cut into byte tensors that are aligned for any dtype."""
     padded = [-(-size // 16) * 16 for size in sizes]
-    return [room[:size] for room, size in zip(streams.staging(sum(padded)).split(padded), sizes, strict=True)]
+    return [
+        room[:size]
+        for room, size in zip(streams.staging(sum(padded)).split(padded), sizes, strict=True)
+    ]
 
 
 def download(blocks: Sequence[Sequence[Any]]) -> list[memoryview]:
-    """A contiguous host copy of each block, which is given as its parts. Waits once for all copies."""
+    """A contiguous host copy of each block, which is given as its parts. Waits once for all
+    copies.
+    """
     streams = Streams(part for parts in blocks for part in parts)
     with streams.copying():
         staged = stage(streams, [sum(part.nbytes for part in parts) for parts in blocks])

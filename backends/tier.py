@@ -1,17 +1,19 @@
 """The storage tier interface and its errors.
 
-A tier stores **instances**: the data of one copy in one place. An instance is *unsealed* and unreadable while blocks arrive.
-`verify` rereads every block and *seals* the instance if the manifest hash matches (file tiers also publish it durably). A sealed
-instance is immutable and readable until `release`. Every tier guarantees:
+A tier stores **instances**: the data of one copy in one place. An instance is *unsealed* and
+unreadable while blocks arrive. `verify` rereads every block and *seals* the instance if the
+manifest hash matches (file tiers also publish it durably). A sealed instance is immutable and
+readable until `release`. Every tier guarantees:
 
-1. `load` returns the sealed data, with checksums computed over the returned buffers, or it raises (BYTES-1).
+1. `load` returns the sealed data, with checksums computed over the returned buffers, or it raises
+   (BYTES-1).
 2. Unsealed data is unreadable and does not survive a crash (COPY-1).
 3. A call that raises has not sealed or released anything, or altered sealed data.
 4. `release` is idempotent and affects no other instance (USE-1).
 5. Returned buffers belong to the caller, and buffers passed in are not retained.
 
-Calls for different copies may be concurrent. `bytework.py` serializes calls for one copy. Tiers never wait for capacity and never
-retry: the node state machine makes those decisions.
+Calls for different copies may be concurrent. `bytework.py` serializes calls for one copy. Tiers
+never wait for capacity and never retry: the node state machine makes those decisions.
 """
 
 from __future__ import annotations
@@ -21,12 +23,12 @@ from typing import Any, ClassVar, Protocol
 
 from attrs import define
 
-from ..core.commands import Spec
-from ..core.effects import Instance
-from ..core.errors import InvariantViolation, WorldError
-from ..core.events import InstanceFound
-from ..core.ids import CopyId, Reason, Tier
-from ..core.requests import Payload
+from pinfold.core.commands import Spec
+from pinfold.core.effects import Instance
+from pinfold.core.errors import InvariantViolation, WorldError
+from pinfold.core.events import InstanceFound
+from pinfold.core.ids import CopyId, Reason, Tier
+from pinfold.core.requests import Payload
 
 
 class TierError(WorldError):
@@ -48,23 +50,31 @@ class TierCorrupt(TierError):
 
 
 class TierLost(TierError):
-    """The data does not exist: it was never written, is not sealed yet, was released, or was lost by the medium."""
+    """The data does not exist: it was never written, is not sealed yet, was released, or was lost
+    by the medium.
+    """
 
     reason = Reason.LOST
 
 
 class TierIo(TierError):
-    """The medium failed (EIO, failed fsync, permission denied). If `definite` is false, the operation may have taken effect."""
+    """The medium failed (EIO, failed fsync, permission denied).
+
+    If `definite` is false, the operation may have taken effect.
+    """
 
 
 class TierRefused(TierError):
-    """The request is invalid: an unknown checksum algorithm, a block index or size outside the spec, a write to a sealed
-    instance, or an unsupported file format. Nothing was changed."""
+    """The request is invalid: an unknown checksum algorithm, a block index or size outside the
+    spec, a write to a sealed instance, or an unsupported file format. Nothing was changed.
+    """
 
 
 @define(frozen=True)
 class Found:
-    """One sealed instance that a scan has read, with one checksum per block in the spec's algorithm."""
+    """One sealed instance that a scan has read, with one checksum per block in the spec's
+    algorithm.
+    """
 
     copy: CopyId
     spec: Spec
@@ -74,7 +84,14 @@ class Found:
     def event(self, tier: Tier, *, compared: bool = True) -> InstanceFound:
         """Return the event that reports this instance to the node state machine at startup."""
         is_read_in_parts = len(self.checksums) > 1 and self.spec.size_bytes > 1 << 20
-        return InstanceFound(self.copy, self.spec, self.manifest, tier, compared, self.checksums if is_read_in_parts else ())
+        return InstanceFound(
+            self.copy,
+            self.spec,
+            self.manifest,
+            tier,
+            compared,
+            self.checksums if is_read_in_parts else (),
+        )
 
 
 @define(frozen=True)
@@ -87,7 +104,10 @@ class Damage:
 
 @define(frozen=True)
 class ScanReport:
-    """The result of a scan. Only `found` is readable. The scan leaves everything but `removed` untouched."""
+    """The result of a scan.
+
+    Only `found` is readable. The scan leaves everything but `removed` untouched.
+    """
 
     found: tuple[Found, ...] = ()
     damaged: tuple[Damage, ...] = ()
@@ -103,34 +123,53 @@ class ScanReport:
 
 
 class ByteTier(Protocol):
-    """A storage tier. Every method may raise `TierIo`, and a tier may raise only `TierError` subclasses."""
+    """A storage tier.
 
-    def write(self, instance: Instance, spec: Spec, blocks: Sequence[int], checksums: Sequence[int], data: Payload) -> None:
-        """Write `data[i]` (a C-contiguous buffer of `spec.sizes[blocks[i]]` bytes) as block `blocks[i]` of an unsealed instance.
+    Every method may raise `TierIo`, and a tier may raise only `TierError` subclasses.
+    """
 
-        `checksums[i]` is the writer's checksum, which lets `verify` name a mismatching block. Rewriting a block before sealing
-        replaces it. Must validate all arguments before changing anything. Raises TierFull or TierRefused.
+    def write(
+        self,
+        instance: Instance,
+        spec: Spec,
+        blocks: Sequence[int],
+        checksums: Sequence[int],
+        data: Payload,
+    ) -> None:
+        """Write `data[i]` (a C-contiguous buffer of `spec.sizes[blocks[i]]` bytes) as block
+        `blocks[i]` of an unsealed instance.
+
+        `checksums[i]` is the writer's checksum, which lets `verify` name a mismatching block.
+        Rewriting a block before sealing replaces it. Must validate all arguments before changing
+        anything. Raises TierFull or TierRefused.
         """
         ...
 
     def verify(self, instance: Instance, spec: Spec, manifest: bytes) -> bytes:
-        """Reread every block, seal the instance, and return the manifest hash of the stored data, which equals `manifest`.
+        """Reread every block, seal the instance, and return the manifest hash of the stored data,
+        which equals `manifest`.
 
-        File tiers publish durably before returning. A sealed instance is verified again. Raises TierCorrupt on a mismatch
-        (without sealing), or TierLost if the instance or a block is missing.
+        File tiers publish durably before returning. A sealed instance is verified again. Raises
+        TierCorrupt on a mismatch (without sealing), or TierLost if the instance or a block is
+        missing.
         """
         ...
 
-    def load(self, instance: Instance, spec: Spec, blocks: Sequence[int]) -> tuple[tuple[int, ...], Payload]:
+    def load(
+        self, instance: Instance, spec: Spec, blocks: Sequence[int]
+    ) -> tuple[tuple[int, ...], Payload]:
         """Return `(checksums, buffers)` for `blocks` of a sealed instance, in the requested order.
 
-        The checksums must be computed over the returned buffers and equal the sealed ones. Raises TierCorrupt, TierLost or
-        TierRefused.
+        The checksums must be computed over the returned buffers and equal the sealed ones. Raises
+        TierCorrupt, TierLost or TierRefused.
         """
         ...
 
     def release(self, instance: Instance) -> None:
-        """Delete the instance, sealed or not. Does nothing if it is missing or is stored in different slots."""
+        """Delete the instance, sealed or not.
+
+        Does nothing if it is missing or is stored in different slots.
+        """
         ...
 
     def scan(self) -> ScanReport:
@@ -138,16 +177,20 @@ class ByteTier(Protocol):
         ...
 
     def find(self, copy: CopyId, *, verify_bytes: bool = True) -> Found:
-        """Look up one sealed copy, as `scan` would report it. Without `verify_bytes`, only its metadata is checked.
+        """Look up one sealed copy, as `scan` would report it. Without `verify_bytes`, only its
+        metadata is checked.
 
-        Raises TierLost if it is missing, TierCorrupt if it is corrupt, or TierIo if it is temporarily unreadable.
+        Raises TierLost if it is missing, TierCorrupt if it is corrupt, or TierIo if it is
+        temporarily unreadable.
         """
         ...
 
     def copies(self, sought: Sequence[CopyId] = ()) -> tuple[CopyId, ...]:
-        """Return the IDs of all copies that occupy space, sealed or not, in ascending order, without reading their data.
+        """Return the IDs of all copies that occupy space, sealed or not, in ascending order,
+        without reading their data.
 
-        Copies in `sought` are also looked up by name, because a network file system's listing may be seconds old.
+        Copies in `sought` are also looked up by name, because a network file system's listing may
+        be seconds old.
         """
         ...
 
@@ -157,34 +200,40 @@ class ByteTier(Protocol):
 
 
 class FolderTier(ByteTier, Protocol):
-    """A persistent tier in a folder, which may be unmounted or mistakenly shared with another owner.
+    """A persistent tier in a folder, which may be unmounted or mistakenly shared with another
+    owner.
 
-    While the folder's ownership marker is missing or wrong, every call raises `TierIo` or `TierRefused`, and nothing is listed,
-    declared lost or released.
+    While the folder's ownership marker is missing or wrong, every call raises `TierIo` or
+    `TierRefused`, and nothing is listed, declared lost or released.
     """
 
     def claim(self, mark: str, *, marked: bool, used: bool) -> None:
         """Require the folder's ownership marker to equal `mark` from now on.
 
-        An unmarked folder is marked if it is new or predates markers. It is neither if it was `marked` before (its disk is
-        unmounted), or if it holds copies and was not `used` by this owner. Raises TierIo if the marker is missing, or TierRefused
-        if it names another owner.
+        An unmarked folder is marked if it is new or predates markers. It is neither if it was
+        `marked` before (its disk is unmounted), or if it holds copies and was not `used` by this
+        owner. Raises TierIo if the marker is missing, or TierRefused if it names another owner.
 
         A node claims its disk once it knows its cluster. Until then, `release` should raise TierIo.
         """
         ...
 
     def scan(self, *, verify_bytes: bool = True) -> ScanReport:
-        """List all sealed instances. Without `verify_bytes`, check only names, lengths and headers; `load` verifies blocks."""
+        """List all sealed instances.
+
+        Without `verify_bytes`, check only names, lengths and headers; `load` verifies blocks.
+        """
         ...
 
 
-# ---- what all tiers check in the same way --------------------------------------------------------------------
+# ---- what all tiers check in the same way
 
 
 def same_bytes(one: Spec, other: Spec) -> bool:
     """Whether two specs describe the same bytes; the advisory fields may differ."""
-    return one is other or (one.group == other.group and one.sizes == other.sizes and one.checksum == other.checksum)
+    return one is other or (
+        one.group == other.group and one.sizes == other.sizes and one.checksum == other.checksum
+    )
 
 
 def check_blocks(instance: Instance, spec: Spec, blocks: Sequence[int]) -> None:
@@ -198,23 +247,33 @@ def check_blocks(instance: Instance, spec: Spec, blocks: Sequence[int]) -> None:
 def check_write(
     instance: Instance, spec: Spec, blocks: Sequence[int], checksums: Sequence[int], data: Payload
 ) -> list[memoryview]:
-    """The buffers of a write as flat byte views, one per block. Raises TierRefused; nothing has changed then."""
+    """The buffers of a write as flat byte views, one per block.
+
+    Raises TierRefused; nothing has changed then.
+    """
     check_blocks(instance, spec, blocks)
     if not len(blocks) == len(checksums) == len(data):
         raise TierRefused(
-            f"a write to {instance.copy} has {len(blocks)} blocks, {len(checksums)} checksums and {len(data)} buffers"
+            f"a write to {instance.copy} has {len(blocks)} blocks, {len(checksums)} checksums and "
+            f"{len(data)} buffers"
         )
     views = []
     for block, buffer in zip(blocks, data, strict=True):
         view = flat(buffer)
         if view.nbytes != spec.sizes[block]:
-            raise TierRefused(f"block {block} of {instance.copy} has {view.nbytes} bytes; its spec requires {spec.sizes[block]}")
+            raise TierRefused(
+                f"block {block} of {instance.copy} has {view.nbytes} bytes; its spec requires "
+                f"{spec.sizes[block]}"
+            )
         views.append(view)
     return views
 
 
 class DeviceBuffer:
-    """A block of a write that is still in device memory. The HBM tier copies `tensor`; for other tiers `flat` downloads it."""
+    """A block of a write that is still in device memory.
+
+    The HBM tier copies `tensor`; for other tiers `flat` downloads it.
+    """
 
     def __init__(self, tensor: Any) -> None:
         self.tensor = tensor
@@ -231,7 +290,10 @@ class DeviceBuffer:
 
 
 def flat(buffer: Any) -> memoryview:
-    """A buffer as a one-dimensional view of bytes, without a copy. Raises TierRefused for what is none."""
+    """A buffer as a one-dimensional view of bytes, without a copy.
+
+    Raises TierRefused for what is none.
+    """
     if type(buffer) is DeviceBuffer:
         return buffer.download()
     try:
@@ -240,10 +302,14 @@ def flat(buffer: Any) -> memoryview:
             return memoryview(b"")  # a view with a zero in its shape can't be cast
         return view.cast("B")
     except TypeError as error:
-        raise TierRefused(f"a {type(buffer).__name__} is not a C-contiguous buffer: {error}") from None
+        raise TierRefused(
+            f"a {type(buffer).__name__} is not a C-contiguous buffer: {error}"
+        ) from None
 
 
-def differing(blocks: Sequence[int], expected: Sequence[int | None], actual: Sequence[int]) -> list[int]:
+def differing(
+    blocks: Sequence[int], expected: Sequence[int | None], actual: Sequence[int]
+) -> list[int]:
     """The blocks whose checksum is not the expected one."""
     return [block for block, want, got in zip(blocks, expected, actual, strict=True) if want != got]
 
@@ -255,7 +321,9 @@ def name_blocks(blocks: Sequence[int]) -> str:
 
 
 def runs(sizes: Sequence[int], blocks: Sequence[int], bytes_max: int) -> Iterator[list[int]]:
-    """`blocks` cut into runs of ascending neighbours of at most `bytes_max` bytes (a larger block is a run of its own)."""
+    """`blocks` cut into runs of ascending neighbours of at most `bytes_max` bytes (a larger block
+    is a run of its own).
+    """
     run: list[int] = []
     run_bytes = 0
     for block in blocks:
@@ -269,14 +337,19 @@ def runs(sizes: Sequence[int], blocks: Sequence[int], bytes_max: int) -> Iterato
 
 
 class SlotLedger:
-    """Which slots of a slab are in use. The allocator is the node machine's; this is the second look at its work."""
+    """Which slots of a slab are in use.
+
+    The allocator is the node machine's; this is the second look at its work.
+    """
 
     def __init__(self) -> None:
         self._used = bytearray()
 
     def claim(self, instance: Instance) -> None:
-        """Note the slots of a new instance. Raises InvariantViolation if one still has the bytes of another (USE-1), or comes
-        twice."""
+        """Note the slots of a new instance.
+
+        Raises InvariantViolation if one still has the bytes of another (USE-1), or comes twice.
+        """
         for number, (first, count) in enumerate(instance.slots):
             end = first + count
             self._used.extend(bytes(max(0, end - len(self._used))))
@@ -284,7 +357,9 @@ class SlotLedger:
                 for other, many in instance.slots[:number]:
                     self._used[other : other + many] = bytes(many)
                 raise InvariantViolation(
-                    "USE-1", f"slots {instance.slots} are assigned to {instance.copy}, but one is already in use"
+                    "USE-1",
+                    f"slots {instance.slots} are assigned to {instance.copy}, but one is already "
+                    "in use",
                 )
             self._used[first:end] = b"\x01" * count
 

@@ -2,7 +2,8 @@
 
     python -m benchmarks [SECTION ...] [--quick] [--json] [--plot FOLDER] [--write PAGE]
 
-full_cache      engines on a full cache, against Redis and Mooncake Store (the headline; five minutes)
+full_cache      engines on a full cache, against Redis and Mooncake Store (the headline; five
+                minutes)
 cache_rate      groups of 4 KiB, against Redis
 bytes_rate      groups of up to 64 MiB, against raw TCP and Mooncake Store
 metadata_rate   durable commands, against etcd
@@ -34,7 +35,15 @@ from types import FrameType
 from benchmarks import show
 from benchmarks.measure import FULL, QUICK, Found, python, say
 
-SHORT = ("full_cache", "cache_rate", "bytes_rate", "metadata_rate", "step_rate", "wire_rate", "growth")
+SHORT = (
+    "full_cache",
+    "cache_rate",
+    "bytes_rate",
+    "metadata_rate",
+    "step_rate",
+    "wire_rate",
+    "growth",
+)
 LONG = (*SHORT, "first_token")
 SECTIONS = (*LONG, "usable_hits", "keys_rate", "cells", "tenants", "hot_chain")
 
@@ -45,12 +54,26 @@ def _end(number: int, _frame: FrameType | None) -> None:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser("benchmarks", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("sections", nargs="*", metavar="SECTION", help="by default all that need not be named")
+    parser = argparse.ArgumentParser(
+        "benchmarks", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument(
+        "sections", nargs="*", metavar="SECTION", help="by default all that need not be named"
+    )
     parser.add_argument("--quick", action="store_true", help="fewer and shorter runs")
     parser.add_argument("--json", action="store_true", help="one JSON document on stdout")
-    parser.add_argument("--plot", type=Path, metavar="FOLDER", help="write a page with plots there, named after the sections")
-    parser.add_argument("--write", type=Path, metavar="PAGE", help="replace each section's tables in this Markdown page")
+    parser.add_argument(
+        "--plot",
+        type=Path,
+        metavar="FOLDER",
+        help="write a page with plots there, named after the sections",
+    )
+    parser.add_argument(
+        "--write",
+        type=Path,
+        metavar="PAGE",
+        help="replace each section's tables in this Markdown page",
+    )
     given = parser.parse_args()
     if unknown := [name for name in given.sections if name not in SECTIONS]:
         parser.error(f"there is no section {unknown[0]}, but {', '.join(SECTIONS)}")
@@ -71,7 +94,9 @@ def main() -> int:
         if given.write:
             show.write(given.write, name, sections[name])
     machine = {"python": python(), "cores": os.cpu_count(), "load": os.getloadavg()[0]}
-    report = json.dumps({"machine": machine, **{name: found.told() for name, found in sections.items()}}, indent=1)
+    report = json.dumps(
+        {"machine": machine, **{name: found.told() for name, found in sections.items()}}, indent=1
+    )
     if given.json:
         print(report)
     if given.plot:

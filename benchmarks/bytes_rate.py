@@ -63,7 +63,9 @@ def serve_raw(pipe: Connection) -> None:
                     for view in views:
                         connection.recv_into(view, size, socket.MSG_WAITALL)
                         found += xxh3_64_digest(view)
-                    connection.sendall(b"1" if found == connection.recv(len(found), socket.MSG_WAITALL) else b"0")
+                    connection.sendall(
+                        b"1" if found == connection.recv(len(found), socket.MSG_WAITALL) else b"0"
+                    )
 
 
 def over_raw(address: Any, blocks: list[bytes], groups: int) -> Slice:
@@ -91,12 +93,16 @@ def repeated(call: Callable[[], object], groups: int) -> Slice:
 
 
 class Bytes:
-    """One shape of groups: those that are there already are read, and new ones put, each in the place of the last."""
+    """One shape of groups: those that are there already are read, and new ones put, each in the
+    place of the last.
+    """
 
     def __init__(self, cluster: LocalCluster, stack: ExitStack, blocks: int, size: int) -> None:
         self.blocks = [os.urandom(size) for _ in range(blocks)]
         self.near = stack.enter_context(pinfold.connect(cluster.endpoint, timeout_ms=60_000))
-        self.far = stack.enter_context(pinfold.connect(cluster.endpoint, timeout_ms=60_000, make_wire=FarWire))
+        self.far = stack.enter_context(
+            pinfold.connect(cluster.endpoint, timeout_ms=60_000, make_wire=FarWire)
+        )
         self.numbers = count()
         self.name = f"{blocks} x {size // KIB} KiB"
         self.there = self.key()
@@ -135,7 +141,12 @@ class Bytes:
     def lines(self, raw: Any, size: Size, far: float, near: float) -> list[Line]:
         groups = max(2, size.transfers * 16 * MIB // sum(map(len, self.blocks)) // 2)
 
-        def line(name: str, call: Callable[[], object], bar: float, work: Callable[[], Slice] | None = None) -> Line:
+        def line(
+            name: str,
+            call: Callable[[], object],
+            bar: float,
+            work: Callable[[], Slice] | None = None,
+        ) -> Line:
             peer = Side("raw TCP", VERIFIED, partial(over_raw, raw, self.blocks, groups))
             ours = Side("pinfold", VERIFIED, work or partial(repeated, call, groups))
             return compare(f"{self.name}: {name}", ours, peer, size.rounds, bar)
@@ -143,7 +154,9 @@ class Bytes:
         return [
             line("get over TCP", lambda: self.far.get_cache(self.there), far),
             line("put over TCP", int, far, partial(self.puts, self.far, groups)),
-            line("get_into, shared memory", lambda: self.near.get_into(self.there, self.buffer), near),
+            line(
+                "get_into, shared memory", lambda: self.near.get_into(self.there, self.buffer), near
+            ),
             line("view, shared memory", self.look, 2.0 if near else 0.0),
             line("put, Unix socket", int, 0.0, partial(self.puts, self.near, groups)),
             line("move from node to node", int, far, partial(self.moves, groups)),
@@ -154,16 +167,26 @@ def beside_mooncake(group: Bytes, mooncake: peers.Mooncake | None, size: Size) -
     """One key per block and TCP on both sides."""
     groups, numbers = max(2, size.transfers // 8), count()
 
-    def line(name: str, bar: float, ours: Callable[[], Slice], theirs: Callable[[peers.Mooncake], None]) -> Line:
-        peer = Side("Mooncake", AS_THEY_CAME, lambda: repeated(lambda: theirs(mooncake), groups)) if mooncake else None
-        return compare(f"{group.name}: {name}", Side("pinfold", VERIFIED, ours), peer, size.rounds, bar)
+    def line(
+        name: str, bar: float, ours: Callable[[], Slice], theirs: Callable[[peers.Mooncake], None]
+    ) -> Line:
+        peer = (
+            Side("Mooncake", AS_THEY_CAME, lambda: repeated(lambda: theirs(mooncake), groups))
+            if mooncake
+            else None
+        )
+        return compare(
+            f"{group.name}: {name}", Side("pinfold", VERIFIED, ours), peer, size.rounds, bar
+        )
 
     if mooncake:
         mooncake.put("there")
 
     def put() -> list[Key]:
         keys = [Key("bench", "m", "chunks", Layout(), str(next(numbers)), 1) for _ in group.blocks]
-        done = group.far.put_many([(key, [block]) for key, block in zip(keys, group.blocks, strict=True)], node="n2")
+        done = group.far.put_many(
+            [(key, [block]) for key, block in zip(keys, group.blocks, strict=True)], node="n2"
+        )
         assert not any(isinstance(each, Exception) for each in done)
         return keys
 
@@ -172,8 +195,18 @@ def beside_mooncake(group: Bytes, mooncake: peers.Mooncake | None, size: Size) -
 
     there, buffers = put(), list(map(bytearray, group.blocks))
     return [
-        line("batched get_into over TCP", 0.0, partial(repeated, get, groups), lambda store: store.get("there")),
-        line("batched put over TCP", 0.0, partial(repeated, put, groups), lambda store: store.put(str(next(numbers)))),
+        line(
+            "batched get_into over TCP",
+            0.0,
+            partial(repeated, get, groups),
+            lambda store: store.get("there"),
+        ),
+        line(
+            "batched put over TCP",
+            0.0,
+            partial(repeated, put, groups),
+            lambda store: store.put(str(next(numbers))),
+        ),
     ]
 
 
@@ -197,24 +230,32 @@ def beside_moves(cluster: LocalCluster, stack: ExitStack, size: Size) -> Line:
         return done
 
     name = "64 KiB read during migrations, against an idle node"
-    return compare(name, Side("busy node", "", busy), Side("idle node", "", reads), size.rounds, 0.33)
+    return compare(
+        name, Side("busy node", "", busy), Side("idle node", "", reads), size.rounds, 0.33
+    )
 
 
 def run(size: Size) -> Found:
     congestion = Path("/proc/sys/net/ipv4/tcp_congestion_control").read_text().strip()
     found = Found(f"One call at a time; loopback TCP ({congestion}), xxh3 checksums.")
     ours, theirs = multiprocessing.Pipe()
-    process = multiprocessing.get_context("spawn").Process(target=serve_raw, args=(theirs,), daemon=True)
+    process = multiprocessing.get_context("spawn").Process(
+        target=serve_raw, args=(theirs,), daemon=True
+    )
     process.start()
     raw = ours.recv()
     with TemporaryDirectory(prefix="pinfold-bench-") as folder, ExitStack() as stack:
-        cluster = stack.enter_context(LocalCluster(ClusterOptions(("n1", "n2"), Path(folder), VALUES, stores=())))
+        cluster = stack.enter_context(
+            LocalCluster(ClusterOptions(("n1", "n2"), Path(folder), VALUES, stores=()))
+        )
         sleep(TAKES_S)
         for blocks, each, far, near in SHAPES:
             group = Bytes(cluster, stack, blocks, each)
             found.lines += group.lines(raw, size, far, near)
             if near:
-                mooncake = peers.enter(stack, peers.mooncake(blocks, each, MOONCAKE_BYTES), found.missing)
+                mooncake = peers.enter(
+                    stack, peers.mooncake(blocks, each, MOONCAKE_BYTES), found.missing
+                )
                 found.lines += beside_mooncake(group, mooncake, size)
         found.lines.append(beside_moves(cluster, stack, size))
     process.kill()

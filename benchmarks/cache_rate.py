@@ -41,8 +41,11 @@ class Cache:
     def __init__(self, size: Size, endpoint: str, redis: Any, stack: ExitStack) -> None:
         self.size, self.redis = size, redis
         self.ours = stack.enter_context(pinfold.connect(endpoint))
-        # It forgets each route at the next one, so it has to ask for all: as if somebody else had just put them.
-        self.stranger = stack.enter_context(pinfold.connect(endpoint, routes_max=1, make_wire=FarWire))
+        # It forgets each route at the next one, so it has to ask for all: as if somebody else had
+        # just put them.
+        self.stranger = stack.enter_context(
+            pinfold.connect(endpoint, routes_max=1, make_wire=FarWire)
+        )
         self.far = stack.enter_context(pinfold.connect(endpoint, make_wire=FarWire))
         self.fresh = count(KNOWN)
         self.known = [key(number) for number in range(KNOWN)]
@@ -62,12 +65,20 @@ class Cache:
         assert all(isinstance(one, GotGroup) for one in got), got
 
     def line(
-        self, name: str, bar: float, ours: Callable[[], object], promise: str, theirs: Callable[[], object], their_promise: str,
+        self,
+        name: str,
+        bar: float,
+        ours: Callable[[], object],
+        promise: str,
+        theirs: Callable[[], object],
+        their_promise: str,
         each: int = 1,
-    ) -> Line:  # fmt: skip
+    ) -> Line:
         seconds = self.size.slice_s
         peer = Side("Redis", their_promise, calls(theirs, seconds, each)) if self.redis else None
-        line = compare(name, Side("pinfold", promise, calls(ours, seconds, each)), peer, self.size.rounds, bar)
+        line = compare(
+            name, Side("pinfold", promise, calls(ours, seconds, each)), peer, self.size.rounds, bar
+        )
         line.tail_bar = TAIL_BAR
         return line
 
@@ -77,12 +88,25 @@ class Cache:
         both = "key and bytes synced to disk"
 
         def get(name: str, bar: float, connection: pinfold.Connection) -> Line:
-            return self.line(f"get, {name}", bar, lambda: connection.get_cache(next(keys)), VERIFIED,
-                             lambda: redis.get(next(names)), AS_IT_CAME)  # fmt: skip
+            return self.line(
+                f"get, {name}",
+                bar,
+                lambda: connection.get_cache(next(keys)),
+                VERIFIED,
+                lambda: redis.get(next(names)),
+                AS_IT_CAME,
+            )
 
         def get_many(name: str, bar: float, connection: pinfold.Connection) -> Line:
-            return self.line(f"get, batch of {AT_ONCE}, {name}", bar, lambda: self.get_many(connection, next(some)), VERIFIED,
-                             lambda: redis.mget(list(islice(names, AT_ONCE))), AS_IT_CAME, AT_ONCE)  # fmt: skip
+            return self.line(
+                f"get, batch of {AT_ONCE}, {name}",
+                bar,
+                lambda: self.get_many(connection, next(some)),
+                VERIFIED,
+                lambda: redis.mget(list(islice(names, AT_ONCE))),
+                AS_IT_CAME,
+                AT_ONCE,
+            )
 
         return [
             get("shared memory", 0.4, self.ours),
@@ -90,25 +114,50 @@ class Cache:
             get("TCP, with lookup", 0.0, self.stranger),
             get_many("shared memory", 0.15, self.ours),
             get_many("TCP", 0.0, self.far),
-            self.line("put", 0.0, self.put, SYNCED, lambda: redis.set(next(self.fresh), BLOCK), both),
-            self.line(f"put, batch of {AT_ONCE}", 0.1,
-                      lambda: self.put_many([key(next(self.fresh)) for _ in range(AT_ONCE)]), SYNCED,
-                      lambda: redis.mset(dict.fromkeys(islice(self.fresh, AT_ONCE), BLOCK)), both, AT_ONCE),
-        ]  # fmt: skip
+            self.line(
+                "put", 0.0, self.put, SYNCED, lambda: redis.set(next(self.fresh), BLOCK), both
+            ),
+            self.line(
+                f"put, batch of {AT_ONCE}",
+                0.1,
+                lambda: self.put_many([key(next(self.fresh)) for _ in range(AT_ONCE)]),
+                SYNCED,
+                lambda: redis.mset(dict.fromkeys(islice(self.fresh, AT_ONCE), BLOCK)),
+                both,
+                AT_ONCE,
+            ),
+        ]
 
     def in_memory(self) -> list[Line]:
         theirs = "no persistence"
         return [
-            self.line("put, memory metadata", 0.0, self.put, IN_MEMORY, lambda: self.redis.set(next(self.fresh), BLOCK), theirs)
+            self.line(
+                "put, memory metadata",
+                0.0,
+                self.put,
+                IN_MEMORY,
+                lambda: self.redis.set(next(self.fresh), BLOCK),
+                theirs,
+            )
         ]
 
 
 def run(size: Size) -> Found:
-    found = Found("One client; groups of one block of 4 KiB; Redis through redis-py with hiredis, MGET and MSET.")
-    for store, durable, lines in (("lmdb", True, Cache.on_disk), ("memory", False, Cache.in_memory)):
+    found = Found(
+        "One client; groups of one block of 4 KiB; Redis through redis-py with hiredis, MGET and "
+        "MSET."
+    )
+    for store, durable, lines in (
+        ("lmdb", True, Cache.on_disk),
+        ("memory", False, Cache.in_memory),
+    ):
         with TemporaryDirectory(prefix="pinfold-bench-") as folder, ExitStack() as stack:
-            redis = peers.enter(stack, peers.redis_server(Path(folder, "redis"), durable=durable), found.missing)
-            options = ClusterOptions(("n1",), Path(folder, "pinfold"), VALUES | {"directory.store": store}, stores=())
+            redis = peers.enter(
+                stack, peers.redis_server(Path(folder, "redis"), durable=durable), found.missing
+            )
+            options = ClusterOptions(
+                ("n1",), Path(folder, "pinfold"), VALUES | {"directory.store": store}, stores=()
+            )
             cluster = stack.enter_context(LocalCluster(options))
             found.lines += lines(Cache(size, cluster.endpoint, redis, stack))
     found.missing = list(dict.fromkeys(found.missing))

@@ -1,4 +1,6 @@
-"""Engine processes that replay a trace against one cache: look up a prompt's chain, load its cached prefix, store the rest."""
+"""Engine processes that replay a trace against one cache: look up a prompt's chain, load its cached
+prefix, store the rest.
+"""
 
 from __future__ import annotations
 
@@ -21,10 +23,15 @@ import pinfold
 from benchmarks import peers
 from benchmarks.bytes_rate import FarWire
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
-from pinfold.transport.landing import address_of, keep_frames_on_heap
+from pinfold.transport.buffers import address_of, keep_frames_on_heap
 
 REDIS, MOONCAKE = "Redis, TCP", "Mooncake Store, TCP"
-TCP, HOST, SHARED, SSD = "pinfold, TCP", "pinfold, same host", "pinfold, `shared_buffer`", "pinfold, DRAM + SSD"
+TCP, HOST, SHARED, SSD = (
+    "pinfold, TCP",
+    "pinfold, same host",
+    "pinfold, `shared_buffer`",
+    "pinfold, DRAM + SSD",
+)
 Rows = Sequence[memoryview]
 
 
@@ -33,7 +40,9 @@ def key(name: str) -> pinfold.Key:
 
 
 class Pinfold:
-    """Like the engine adapters, it pins the hits until the request ends, and releases them in the background."""
+    """Like the engine adapters, it pins the hits until the request ends, and releases them in the
+    background.
+    """
 
     def __init__(self, system: str, address: str, memory: memoryview) -> None:
         self.cache = pinfold.connect(address, make_wire=FarWire if system == TCP else None)
@@ -48,7 +57,10 @@ class Pinfold:
 
     def store(self, start: int, rows: Rows) -> list[str]:
         done = self.cache.store_chain(self.keys, [[row] for row in rows], start=start)
-        return ["lost" if isinstance(each, Exception) else "stored" if each.created else "existed" for each in done]
+        return [
+            "lost" if isinstance(each, Exception) else "stored" if each.created else "existed"
+            for each in done
+        ]
 
     def end(self) -> None:
         self.background.submit(self.cache.release_request, str(self.request))
@@ -56,7 +68,9 @@ class Pinfold:
 
 
 class Redis:
-    """A batch carries at most 8 MiB, because Redis counts its socket buffers against `maxmemory`."""
+    """A batch carries at most 8 MiB, because Redis counts its socket buffers against
+    `maxmemory`.
+    """
 
     def __init__(self, system: str, port: int, memory: memoryview) -> None:
         self.redis = peers.library("redis").Redis("127.0.0.1", port, socket_timeout=60)
@@ -68,7 +82,10 @@ class Redis:
         return pipeline.execute(raise_on_error=False)
 
     def _batches(self, start: int, rows: Rows) -> list[list[tuple[str, memoryview]]]:
-        pairs, step = list(zip(self.names[start:], rows, strict=False)), max(1, (8 << 20) // len(rows[0]))
+        pairs, step = (
+            list(zip(self.names[start:], rows, strict=False)),
+            max(1, (8 << 20) // len(rows[0])),
+        )
         return [pairs[at : at + step] for at in range(0, len(pairs), step)]
 
     def find(self, names: list[str]) -> int:
@@ -76,14 +93,22 @@ class Redis:
         return [*self._pipelined([("TOUCH", name) for name in names]), 0].index(0)
 
     def load(self, rows: Rows) -> int:
-        values = (value for batch in self._batches(0, rows) for value in self.redis.mget([name for name, _ in batch]))
+        values = (
+            value
+            for batch in self._batches(0, rows)
+            for value in self.redis.mget([name for name, _ in batch])
+        )
         count = 0
         for count, value in enumerate(takewhile(bool, values), 1):
             rows[count - 1][:] = value
         return count
 
     def store(self, start: int, rows: Rows) -> list[str]:
-        done = [each for batch in self._batches(start, rows) for each in self._pipelined([("SET", *pair) for pair in batch])]
+        done = [
+            each
+            for batch in self._batches(start, rows)
+            for each in self._pipelined([("SET", *pair) for pair in batch])
+        ]
         return ["stored" if each is True else "lost" for each in done]
 
     def end(self) -> None:
@@ -91,7 +116,10 @@ class Redis:
 
 
 class Mooncake:
-    """Uses the zero-copy batch calls. Eviction runs in the background, so a refused put is repeated."""
+    """Uses the zero-copy batch calls.
+
+    Eviction runs in the background, so a refused put is repeated.
+    """
 
     def __init__(self, system: str, port: int, memory: memoryview) -> None:
         self.client = peers.mooncake_store(port, 0)
@@ -102,23 +130,31 @@ class Mooncake:
         return [*self.found, 0].index(0)
 
     def load(self, rows: Rows) -> int:
-        sizes = self.client.batch_get_into(self.names[: len(rows)], list(map(address_of, rows)), list(map(len, rows)))
+        sizes = self.client.batch_get_into(
+            self.names[: len(rows)], list(map(address_of, rows)), list(map(len, rows))
+        )
         return [*(size > 0 for size in sizes), False].index(False)
 
     def store(self, start: int, rows: Rows) -> list[str]:
         left = {self.names[at]: row for at, row in enumerate(rows, start) if self.found[at] != 1}
         new, deadline = len(left), time.monotonic() + 10
         while left and time.monotonic() < deadline:
-            codes = self.client.batch_put_from(list(left), list(map(address_of, left.values())), list(map(len, left.values())))
+            codes = self.client.batch_put_from(
+                list(left), list(map(address_of, left.values())), list(map(len, left.values()))
+            )
             left = {name: left[name] for name, code in zip(left, codes, strict=True) if code}
             time.sleep(0.005 if left else 0)
-        return ["lost"] * len(left) + ["stored"] * (new - len(left)) + ["existed"] * (len(rows) - new)
+        return (
+            ["lost"] * len(left) + ["stored"] * (new - len(left)) + ["existed"] * (len(rows) - new)
+        )
 
     def end(self) -> None:
         pass
 
 
-def _engine(system: str, address: Any, size: int, chains: list[list[int]], cursor: Any, pipe: Connection) -> None:
+def _engine(
+    system: str, address: Any, size: int, chains: list[list[int]], cursor: Any, pipe: Connection
+) -> None:
     keep_frames_on_heap()  # otherwise redis-py pays for fresh pages with every value
     total, content = size * max(map(len, chains)), bytes(range(256)) * (size // 256)
     memory = pinfold.shared_buffer(total) if system == SHARED else memoryview(bytearray(total))
@@ -162,21 +198,36 @@ class Servers:
 def servers(system: str, capacity: int) -> Iterator[Servers]:
     """With shipped defaults apart from the capacity. Raises `peers.Absent`."""
     if system == MOONCAKE:
-        with peers.mooncake_servers(capacity, "--default_kv_lease_ttl", "200") as (port, master, node):
+        with peers.mooncake_servers(capacity, "--default_kv_lease_ttl", "200") as (
+            port,
+            master,
+            node,
+        ):
             yield Servers(port, {"directory": master, "node": node})
     elif system == REDIS:
         limit = ("--maxmemory", str(capacity), "--maxmemory-policy", "allkeys-lru")
-        with TemporaryDirectory() as folder, peers.redis_server(Path(folder, "redis"), *limit, durable=False) as redis:
+        with (
+            TemporaryDirectory() as folder,
+            peers.redis_server(Path(folder, "redis"), *limit, durable=False) as redis,
+        ):
             yield Servers(redis.info()["tcp_port"], {"node": redis.info()["process_id"]})
     else:
         dram = capacity // 9 if system == SSD else capacity  # the ratio of the default tier sizes
         values = {"node.dram": f"{dram}B", "node.ssd": f"{capacity - dram}B"}
         with LocalCluster(ClusterOptions(("n1",), values=values, stores=())) as cluster:
-            pids, deadline = {"directory": cluster.directory.pid, "node": cluster.nodes["n1"].pid}, time.monotonic() + 5
-            while proc(pids["node"], "status", "RssShmem") << 10 < dram and time.monotonic() < deadline:
+            pids, deadline = (
+                {"directory": cluster.directory.pid, "node": cluster.nodes["n1"].pid},
+                time.monotonic() + 5,
+            )
+            while (
+                proc(pids["node"], "status", "RssShmem") << 10 < dram
+                and time.monotonic() < deadline
+            ):
                 time.sleep(0.02)  # the node is still faulting its memory in
             with pinfold.connect(cluster.endpoint) as cache:
-                yield Servers(cluster.endpoint, pids, lambda: Counter(dict(cache.status().counters)))
+                yield Servers(
+                    cluster.endpoint, pids, lambda: Counter(dict(cache.status().counters))
+                )
 
 
 def proc(pid: int, file: str, field: str) -> int:
@@ -190,7 +241,9 @@ def cpu_us(pid: int) -> int:
 
 @define
 class Phase:
-    """`counts` has chunks by outcome, the directory's counters, and the CPU time and disk writes of each role."""
+    """`counts` has chunks by outcome, the directory's counters, and the CPU time and disk writes of
+    each role.
+    """
 
     size: int
     seconds: float
@@ -208,14 +261,22 @@ class Phase:
 
     @property
     def cpu_per_gb(self) -> float:
-        return sum(value for name, value in self.counts.items() if name.startswith("cpu ")) / 1e6 / self.gigabytes
+        return (
+            sum(value for name, value in self.counts.items() if name.startswith("cpu "))
+            / 1e6
+            / self.gigabytes
+        )
 
     def per_store(self, *names: str) -> float:
         return sum(self.counts[name] for name in names) / self.counts["stored"]
 
 
-def replay(system: str, size: int, capacity: int, chains: list[list[int]], engines: int, limit_s: float) -> tuple[Phase, Phase]:
-    """The phases "empty", until 80% of `capacity` chunks are stored, and "full", from 100% on and for at most `limit_s`."""
+def replay(
+    system: str, size: int, capacity: int, chains: list[list[int]], engines: int, limit_s: float
+) -> tuple[Phase, Phase]:
+    """The phases "empty", until 80% of `capacity` chunks are stored, and "full", from 100% on and
+    for at most `limit_s`.
+    """
     seen = set[int]()
     fills = [len(seen := seen.union(chain)) / capacity for chain in chains]
     ends = sum(fill <= 0.8 for fill in fills), sum(fill < 1 for fill in fills) + 1, len(chains)
@@ -226,7 +287,11 @@ def replay(system: str, size: int, capacity: int, chains: list[list[int]], engin
         pids = list(running.pids.items())
         for _ in range(engines):
             ours, theirs = context.Pipe()
-            process = context.Process(target=_engine, args=(system, running.address, size, chains, cursor, theirs), daemon=True)
+            process = context.Process(
+                target=_engine,
+                args=(system, running.address, size, chains, cursor, theirs),
+                daemon=True,
+            )
             process.start()
             stack.callback(process.join)
             stack.callback(process.kill)
@@ -237,7 +302,9 @@ def replay(system: str, size: int, capacity: int, chains: list[list[int]], engin
         def spent() -> Counter[str]:
             counts = running.counters()
             for role, pid in pids:
-                counts.update({f"cpu {role}": cpu_us(pid), f"wrote {role}": proc(pid, "io", "write_bytes")})
+                counts.update(
+                    {f"cpu {role}": cpu_us(pid), f"wrote {role}": proc(pid, "io", "write_bytes")}
+                )
             return counts
 
         for pipe in pipes:
@@ -247,7 +314,12 @@ def replay(system: str, size: int, capacity: int, chains: list[list[int]], engin
             for pipe in pipes:
                 pipe.send((end, begun + seconds))
             results = [pipe.recv() for pipe in pipes]
-            took, counts = time.monotonic() - begun, sum((counts for _, counts in results), spent() - before)
+            took, counts = (
+                time.monotonic() - begun,
+                sum((counts for _, counts in results), spent() - before),
+            )
             peak = proc(running.pids["node"], "status", "VmHWM") << 10
-            phases.append(Phase(size, took, counts, [ms for times, _ in results for ms in times], peak))
+            phases.append(
+                Phase(size, took, counts, [ms for times, _ in results for ms in times], peak)
+            )
     return phases[0], phases[2]

@@ -1,8 +1,10 @@
-"""Failover under write load, on real processes: three etcd members, two directories, two nodes, authentication on.
+"""Failover under write load, on real processes: three etcd members, two directories, two nodes,
+authentication on.
 
     python -m benchmarks.failover [--groups 100000] [--rounds 5] [--write]
 
-The bulk of the groups have metadata but no bytes: each node's disk scan reports them, and the directory adopts them.
+The bulk of the groups have metadata but no bytes: each node's disk scan reports them, and the
+directory adopts them.
 """
 
 import argparse
@@ -20,10 +22,10 @@ from pathlib import Path
 from threading import Event
 
 from pinfold import CallFailed, Key, Layout
-from pinfold.chaos.history.record import Recorder
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.processes.probe import NoAnswer
 from pinfold.testing import ChaosCluster
+from pinfold.verify.history.record import Recorder
 
 PAGE = Path(__file__).parents[1] / "docs" / "operations" / "high-availability.md"
 BLOCK = bytes(range(256)) * 16
@@ -31,15 +33,25 @@ PATIENCE_MS = 300_000
 
 
 def key_of(name):
-    return Key("default", "maker/model-70B", "5" * 64, Layout(), sha256(str(name).encode()).hexdigest(), 1)
+    return Key(
+        "default", "maker/model-70B", "5" * 64, Layout(), sha256(str(name).encode()).hexdigest(), 1
+    )
 
 
 def command(*arguments):
-    return subprocess.run([sys.executable, "-m", "pinfold", *map(str, arguments)], capture_output=True, text=True, check=False)
+    return subprocess.run(
+        [sys.executable, "-m", "pinfold", *map(str, arguments)],
+        capture_output=True,
+        text=True,
+        check=False,
+    )
 
 
 class Load:
-    """A writer that pins some of its groups, and a reader of known routes. Both run until the `with` block ends."""
+    """A writer that pins some of its groups, and a reader of known routes.
+
+    Both run until the `with` block ends.
+    """
 
     def __init__(self, cluster):
         self.cluster, self.recorder, self.stop = cluster, Recorder(time.monotonic_ns), Event()
@@ -111,13 +123,18 @@ def counters(cluster):
 def await_standby(cluster):
     def is_warm():
         time.sleep(0.2)
-        return any(name.startswith("etcd.lag_ms.") and ms < 1_500 for name, ms in counters(cluster).items())
+        return any(
+            name.startswith("etcd.lag_ms.") and ms < 1_500 for name, ms in counters(cluster).items()
+        )
 
     cluster.wait_until(is_warm, PATIENCE_MS)
 
 
 def fail_over(cluster, load, fault):
-    """Apply the `ChaosCluster` method `fault` to the leader. Returns the seconds until a new put has succeeded."""
+    """Apply the `ChaosCluster` method `fault` to the leader.
+
+    Returns the seconds until a new put has succeeded.
+    """
     await_standby(cluster)
     leader = cluster.leader()
     begun = time.monotonic()
@@ -149,7 +166,11 @@ class FilledCluster(ChaosCluster):
         if member.name not in self.nodes:
             return super()._program(member)
         first = share * list(self.nodes).index(member.name)
-        return [sys.executable, "-c", f"from benchmarks.failover import filled_node; filled_node({first}, {share})"]
+        return [
+            sys.executable,
+            "-c",
+            f"from benchmarks.failover import filled_node; filled_node({first}, {share})",
+        ]
 
     def wait_ready(self, names=(), timeout_ms=0):
         def is_ready():
@@ -160,7 +181,9 @@ class FilledCluster(ChaosCluster):
 
     def _spawn(self, member):
         if member.name == "directory" and not member.starts:
-            command("--config", self.config_file, "restore", "--from-nodes", "--cluster", "bench").check_returncode()
+            command(
+                "--config", self.config_file, "restore", "--from-nodes", "--cluster", "bench"
+            ).check_returncode()
         super()._spawn(member)
 
 
@@ -175,28 +198,41 @@ def filled_node(first, share):
         ssd.scan(verify_bytes=False)
         for number in range(first + 1, first + share + 1):
             key = key_of(number)
-            loop.step(Found(CopyId(0, number, 0), Spec(group_id(key), key, (4096,)), bytes(16), (0,)).event(Tier.SSD))
+            loop.step(
+                Found(
+                    CopyId(0, number, 0), Spec(group_id(key), key, (4096,)), bytes(16), (0,)
+                ).event(Tier.SSD)
+            )
 
     NodeLoop._recover = recover
     sys.exit(main())
 
 
 def cpu_s(pid):
-    return sum(map(int, Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:13])) / os.sysconf("SC_CLK_TCK")
+    return sum(
+        map(int, Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:13])
+    ) / os.sysconf("SC_CLK_TCK")
 
 
 def churn(seconds):
-    """Table rows: directory CPU per put into a full cache, in interleaved batches of 32, and etcd's size meanwhile."""
+    """Table rows: directory CPU per put into a full cache, in interleaved batches of 32, and etcd's
+    size meanwhile.
+    """
     from pinfold import connect
 
     values = {"node.dram": "4MiB", "node.ssd": "0", "etcd.history": "3s"}
-    lmdb, etcd = (LocalCluster(ClusterOptions(("n1",), values=values, stores=(), etcd_members=n)) for n in (0, 3))
+    lmdb, etcd = (
+        LocalCluster(ClusterOptions(("n1",), values=values, stores=(), etcd_members=n))
+        for n in (0, 3)
+    )
     with lmdb, etcd, connect(lmdb.endpoint) as one, connect(etcd.endpoint) as other:
         numbers, sizes, puts = count(), [], 0
 
         def put():
             for cache in (one, other):
-                stored = cache.put_many([(key_of(next(numbers)), [BLOCK]) for _ in range(32)], timeout_ms=60_000)
+                stored = cache.put_many(
+                    [(key_of(next(numbers)), [BLOCK]) for _ in range(32)], timeout_ms=60_000
+                )
                 assert not any(isinstance(each, CallFailed) for each in stored), stored
             return 32
 
@@ -208,15 +244,35 @@ def churn(seconds):
             while time.monotonic() < until:
                 puts += put()
             sizes.append(f"{etcd.figures()['directory']['etcd.bytes.used'] / 1e6:.1f}")
-        a, b = (1e6 * (cpu_s(each.directory.pid) - was) / puts for each, was in zip((lmdb, etcd), before, strict=True))
-    yield "Directory CPU per put (full cache, batches of 32)", f"etcd {b:.0f} µs, LMDB {a:.0f} µs: {b / a:.2f} times"
-    yield f"etcd's size after each quarter of those {puts:,} puts (`etcd.history` 3 s)", f"{', '.join(sizes)} MB"
+        a, b = (
+            1e6 * (cpu_s(each.directory.pid) - was) / puts
+            for each, was in zip((lmdb, etcd), before, strict=True)
+        )
+    yield (
+        "Directory CPU per put (full cache, batches of 32)",
+        f"etcd {b:.0f} µs, LMDB {a:.0f} µs: {b / a:.2f} times",
+    )
+    yield (
+        f"etcd's size after each quarter of those {puts:,} puts (`etcd.history` 3 s)",
+        f"{', '.join(sizes)} MB",
+    )
 
 
 def campaign(options):
-    values = {"node.dram": "256MiB", "node.ssd": "16GiB", "node.scrub": "0"} | dict(each.split("=") for each in options.set)
+    values = {"node.dram": "256MiB", "node.ssd": "16GiB", "node.scrub": "0"} | dict(
+        each.split("=") for each in options.set
+    )
     cluster = FilledCluster(
-        ClusterOptions(("n1", "n2"), options.data, values, (), keys=True, start_ms=3 * PATIENCE_MS, directories=2, etcd_members=3)
+        ClusterOptions(
+            ("n1", "n2"),
+            options.data,
+            values,
+            (),
+            keys=True,
+            start_ms=3 * PATIENCE_MS,
+            directories=2,
+            etcd_members=3,
+        )
     )
     cluster.groups = options.groups
     with cluster:
@@ -237,8 +293,13 @@ def etcd_faults(cluster, load, outage_s):
     members = ("etcd1", "etcd2", "etcd3")
     await_standby(cluster)
     for fault in ("kill", "pause"):
-        gaps, changes = zip(*[fail_member(cluster, load, fault, member) for member in members], strict=True)
-        yield f"`{fault}` of each etcd member in turn", f"{sum(changes)} failovers, longest gap between puts {max(gaps):.1f} s"
+        gaps, changes = zip(
+            *[fail_member(cluster, load, fault, member) for member in members], strict=True
+        )
+        yield (
+            f"`{fault}` of each etcd member in turn",
+            f"{sum(changes)} failovers, longest gap between puts {max(gaps):.1f} s",
+        )
     for member in members:
         cluster.kill(member)
     begun = time.monotonic()
@@ -247,15 +308,25 @@ def etcd_faults(cluster, load, outage_s):
     back = time.monotonic()
     for member in members:
         cluster.start_again(member)
-    yield f"First put after restarting etcd, all down for {back - begun:.0f} s", f"{load.next_put() - back:.1f} s"
+    yield (
+        f"First put after restarting etcd, all down for {back - begun:.0f} s",
+        f"{load.next_put() - back:.1f} s",
+    )
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--groups", type=int, default=100_000)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--faults", default="kill,pause,partition,terminate")
-    parser.add_argument("--outage", type=int, default=60, help="seconds without etcd; 0 skips all measurements of etcd")
+    parser.add_argument(
+        "--outage",
+        type=int,
+        default=60,
+        help="seconds without etcd; 0 skips all measurements of etcd",
+    )
     parser.add_argument("--set", action="append", default=[], metavar="SETTING=VALUE")
     parser.add_argument("--data", type=Path, help="keep data and logs in this new folder")
     parser.add_argument("--write", action="store_true", help=f"replace the table in {PAGE.name}")
@@ -265,10 +336,19 @@ def main():
         loads.append(os.getloadavg()[0])
         print(lines[-1], flush=True)
     host = f"{os.cpu_count()} cores at a load average of {min(loads):.0f} to {max(loads):.0f}"
-    lines += ["", f"{options.groups:,} groups, {options.rounds} rounds per fault, all processes on {host}."]
+    lines += [
+        "",
+        f"{options.groups:,} groups, {options.rounds} rounds per fault, all processes on {host}.",
+    ]
     print(lines[-1])
     if options.write:
-        PAGE.write_text(re.sub(r"(?s)(?<=<!-- failover -->\n).*(?=<!-- end -->)", "\n".join(lines) + "\n", PAGE.read_text()))
+        PAGE.write_text(
+            re.sub(
+                r"(?s)(?<=<!-- failover -->\n).*(?=<!-- end -->)",
+                "\n".join(lines) + "\n",
+                PAGE.read_text(),
+            )
+        )
 
 
 if __name__ == "__main__":

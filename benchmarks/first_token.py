@@ -1,4 +1,6 @@
-"""What the first token costs when its prefix is computed again, and when its K/V come from somewhere."""
+"""What the first token costs when its prefix is computed again, and when its K/V come from
+somewhere.
+"""
 
 from __future__ import annotations
 
@@ -31,8 +33,14 @@ def run(size: Size) -> Found:
     device = os.environ.get("PINFOLD_DEVICE", "cpu")
     toy = Toy(LAYERS, HEADS, DIM, VOCABULARY, device)
     name = torch.cuda.get_device_name() if device != "cpu" else "the CPU"
-    found.about = f"A transformer of {LAYERS} layers on {name}; a prefix of {PREFIX} tokens, whose K/V have {LAYERS * 4} MiB."
-    tokens, layout = [i % VOCABULARY for i in range(PREFIX)], Layout("float32", (2, HEADS, PREFIX, DIM))
+    found.about = (
+        f"A transformer of {LAYERS} layers on {name}; a prefix of {PREFIX} tokens, whose K/V have "
+        f"{LAYERS * 4} MiB."
+    )
+    tokens, layout = (
+        [i % VOCABULARY for i in range(PREFIX)],
+        Layout("float32", (2, HEADS, PREFIX, DIM)),
+    )
     key = Key("bench", "toy", "0", layout, "prefix", LAYERS)
     kept = [each.clone() for each in toy(tokens)[1]]
     past = [torch.empty(layout.shape, device=device) for _ in range(LAYERS)]
@@ -49,7 +57,9 @@ def run(size: Size) -> Found:
         return first_token
 
     with TemporaryDirectory(prefix="pinfold-bench-") as folder, ExitStack() as stack:
-        cluster = stack.enter_context(LocalCluster(ClusterOptions(("n1",), Path(folder, "cluster"), VALUES, stores=())))
+        cluster = stack.enter_context(
+            LocalCluster(ClusterOptions(("n1",), Path(folder, "cluster"), VALUES, stores=()))
+        )
         near = stack.enter_context(pinfold.connect(cluster.endpoint))
         far = stack.enter_context(pinfold.connect(cluster.endpoint, make_wire=FarWire))
         near.put_cache(key, kept)
@@ -63,7 +73,11 @@ def run(size: Size) -> Found:
             ways.append(("HBM tier", from_cache(hbm)))
         for way, first_token in ways:
             ours = Side("pinfold", "verified", calls(first_token, size.slice_s))
-            found.lines.append(compare(way, ours, Side("computed again", "", calls(again, size.slice_s)), size.rounds))
+            found.lines.append(
+                compare(
+                    way, ours, Side("computed again", "", calls(again, size.slice_s)), size.rounds
+                )
+            )
     return found
 
 

@@ -1,4 +1,6 @@
-"""The headline benchmark: engines store and load prompt chunks in a full cache, compared with Redis and Mooncake Store."""
+"""The headline benchmark: engines store and load prompt chunks in a full cache, compared with Redis
+and Mooncake Store.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,19 @@ from attrs import define
 
 import pinfold
 from benchmarks import peers
-from benchmarks.engine_load import HOST, MOONCAKE, REDIS, SHARED, SSD, TCP, Phase, cpu_us, key, replay, servers
+from benchmarks.engine_load import (
+    HOST,
+    MOONCAKE,
+    REDIS,
+    SHARED,
+    SSD,
+    TCP,
+    Phase,
+    cpu_us,
+    key,
+    replay,
+    servers,
+)
 from benchmarks.measure import FULL, Found, Size, Table, say
 
 KIB, MIB = 1 << 10, 1 << 20
@@ -36,11 +50,26 @@ class Shape:
     systems: tuple[str, ...]
 
     def chains(self) -> list[list[int]]:
-        """One chunk per whole block of the trace. A sample that is too short is repeated with new IDs."""
+        """One chunk per whole block of the trace.
+
+        A sample that is too short is repeated with new IDs.
+        """
         lines = map(json.loads, peers.trace("conversation_trace.jsonl").read_text().splitlines())
-        whole = (line["hash_ids"][: min(line["input_length"] // 512, self.capacity // 2)] for line in lines)
-        sampled = [chain for chain in whole if len(chain) > 1 and zlib.crc32(b"%d" % chain[1]) % self.sample == 0]
-        return list(islice(([lap << 32 | block for block in chain] for lap in count() for chain in sampled), self.requests))
+        whole = (
+            line["hash_ids"][: min(line["input_length"] // 512, self.capacity // 2)]
+            for line in lines
+        )
+        sampled = [
+            chain
+            for chain in whole
+            if len(chain) > 1 and zlib.crc32(b"%d" % chain[1]) % self.sample == 0
+        ]
+        return list(
+            islice(
+                ([lap << 32 | block for block in chain] for lap in count() for chain in sampled),
+                self.requests,
+            )
+        )
 
 
 SMALL = Shape("256 KiB", 256 * KIB, 1_024, 16, 240, (REDIS, HOST, TCP, MOONCAKE))
@@ -51,14 +80,21 @@ Runs = dict[tuple[Shape, str], list[Phase]]
 
 
 def long_call(chunks: int) -> float:
-    """CPU time per chunk, of all processes, in one call of `chunks` over that in a call of a tenth as many."""
+    """CPU time per chunk, of all processes, in one call of `chunks` over that in a call of a tenth
+    as many.
+    """
     costs, block = [], bytes(4 * KIB)
-    with servers(HOST, 128 * MIB) as running, pinfold.connect(running.address, timeout_ms=120_000) as cache:
+    with (
+        servers(HOST, 128 * MIB) as running,
+        pinfold.connect(running.address, timeout_ms=120_000) as cache,
+    ):
         pids = [os.getpid(), *running.pids.values()]
         for length in (1, chunks // 10, chunks):
             keys = [key(f"{length}/{at}") for at in range(length)]
             before = sum(map(cpu_us, pids))
-            assert not any(isinstance(each, Exception) for each in cache.store_chain(keys, [[block]] * length))
+            assert not any(
+                isinstance(each, Exception) for each in cache.store_chain(keys, [[block]] * length)
+            )
             costs.append((sum(map(cpu_us, pids)) - before) / length)
     return costs[2] / costs[1]
 
@@ -69,7 +105,11 @@ def store_ms(phases: list[Phase], percentile: int) -> float:
 
 
 def ratio(figure: Callable[[Phase], float], ours: list[Phase], theirs: list[Phase]) -> str:
-    return f"{median(figure(a) / figure(b) for a, b in zip(ours, theirs, strict=True)):.2f}" if ours and theirs else "-"
+    return (
+        f"{median(figure(a) / figure(b) for a, b in zip(ours, theirs, strict=True)):.2f}"
+        if ours and theirs
+        else "-"
+    )
 
 
 def summary(full: Runs, empty: Runs) -> list[Table]:
@@ -77,7 +117,10 @@ def summary(full: Runs, empty: Runs) -> list[Table]:
         return name, *[ratio(figure, full[shape, system], full[shape, REDIS]) for shape in SHAPES]
 
     def per_store(name: str, counters: list[str], unit: int = 1) -> tuple[str, ...]:
-        return name, *[f"{median(each.per_store(*counters) for each in full[shape, HOST]) / unit:.2f}" for shape in SHAPES]
+        return name, *[
+            f"{median(each.per_store(*counters) for each in full[shape, HOST]) / unit:.2f}"
+            for shape in SHAPES
+        ]
 
     ours, redis = full[MEDIUM, HOST], full[MEDIUM, REDIS]
     tail = f"{store_ms(ours, 99) / store_ms(redis, 99):.2f}" if redis else "-"
@@ -88,10 +131,18 @@ def summary(full: Runs, empty: Runs) -> list[Table]:
         against_redis("CPU per GB, `shared_buffer`", CPU, SHARED),
         against_redis("CPU per GB, TCP", CPU, TCP),
         against_redis("CPU per GB, DRAM + SSD", CPU, SSD),
-        (f"Store p99, same host, {sum(len(each.store_ms) for each in ours):,} requests", "-", tail, "-"),
+        (
+            f"Store p99, same host, {sum(len(each.store_ms) for each in ours):,} requests",
+            "-",
+            tail,
+            "-",
+        ),
     ]
     own = [
-        ("CPU per GB, full / empty cache", *[ratio(CPU, full[shape, HOST], empty[shape, HOST]) for shape in SHAPES]),
+        (
+            "CPU per GB, full / empty cache",
+            *[ratio(CPU, full[shape, HOST], empty[shape, HOST]) for shape in SHAPES],
+        ),
         per_store("Metadata written per stored chunk, KB", ["wrote directory"], 1_000),
         per_store("Commits per stored chunk", COMMITS),
         per_store("`NoSpace` responses per stored chunk", ["refused_NoSpace"]),
@@ -103,33 +154,56 @@ def summary(full: Runs, empty: Runs) -> list[Table]:
 def details(full: Runs) -> Table:
     rows = [
         (
-            system, shape.name, f"{median(map(THROUGHPUT, phases)):.2f}", f"{median(map(CPU, phases)):.2f}",
+            system,
+            shape.name,
+            f"{median(map(THROUGHPUT, phases)):.2f}",
+            f"{median(map(CPU, phases)):.2f}",
             f"{store_ms(phases, 50):.0f} / {store_ms(phases, 99):.0f}",
             f"{median(each.counts['loaded'] / each.counts['asked'] for each in phases):.0%}",
             sum(each.counts["lost"] for each in phases),
         )
-        for (shape, system), phases in full.items() if phases
-    ]  # fmt: skip
-    return Table("Absolute figures", ("System", "Chunk", "GB/s", "CPU s/GB", "Store p50 / p99, ms", "Loaded", "Lost"), rows)
+        for (shape, system), phases in full.items()
+        if phases
+    ]
+    return Table(
+        "Absolute figures",
+        ("System", "Chunk", "GB/s", "CPU s/GB", "Store p50 / p99, ms", "Loaded", "Lost"),
+        rows,
+    )
 
 
 def overload(runs: int, chunks: int) -> Table:
     say("  overload")
     crowded = Shape("", SMALL.size, 8_192, 2, 620, ())
-    two, eight = (replay(HOST, crowded.size, crowded.capacity, crowded.chains(), engines, LIMIT_S)[1] for engines in (2, 8))
+    two, eight = (
+        replay(HOST, crowded.size, crowded.capacity, crowded.chains(), engines, LIMIT_S)[1]
+        for engines in (2, 8)
+    )
     tiered = replay(SSD, MEDIUM.size, 9 * 32, MEDIUM.chains(), 8, LIMIT_S)[1]
     rows = [
-        (f"CPU per 4 KiB chunk, {chunks:,} / {chunks // 10:,} in one call", f"{median(map(long_call, [chunks] * runs)):.2f}"),
+        (
+            f"CPU per 4 KiB chunk, {chunks:,} / {chunks // 10:,} in one call",
+            f"{median(map(long_call, [chunks] * runs)):.2f}",
+        ),
         ("Throughput, 8 / 2 engines (256 KiB, 2 GiB, one run)", ratio(THROUGHPUT, [eight], [two])),
-        ("Stores lost with 8 engines", f"{eight.counts['lost']} of {eight.counts['lost'] + eight.counts['stored']:,}"),
-        ("Peak memory of a node with 64 MiB of DRAM and an SSD, 8 engines", f"{tiered.node_peak // MIB} MiB"),
+        (
+            "Stores lost with 8 engines",
+            f"{eight.counts['lost']} of {eight.counts['lost'] + eight.counts['stored']:,}",
+        ),
+        (
+            "Peak memory of a node with 64 MiB of DRAM and an SSD, 8 engines",
+            f"{tiered.node_peak // MIB} MiB",
+        ),
     ]
     return Table("Overload", ("Measure", "Result"), rows)
 
 
 def run(size: Size) -> Found:
     runs = 3 if size is FULL else 1
-    found = Found(f"Two engines, one node, full cache; {'medians of three interleaved runs' if runs > 1 else 'one run'}.")
+    found = Found(
+        "Two engines, one node, full cache; "
+        f"{'medians of three interleaved runs' if runs > 1 else 'one run'}."
+    )
     full: Runs = defaultdict(list)
     empty: Runs = defaultdict(list)
     try:
@@ -139,9 +213,17 @@ def run(size: Size) -> Found:
     for shape in SHAPES:
         for system in shape.systems * runs:
             say(f"  {shape.name}: {system}")
-            needs_all = runs > 1 and shape is MEDIUM and system in (REDIS, HOST)  # for the 99th percentile
+            # For the 99th percentile.
+            needs_all = runs > 1 and shape is MEDIUM and system in (REDIS, HOST)
             try:
-                phases = replay(system, shape.size, shape.capacity, chains[shape], 2, 20 if needs_all else LIMIT_S)
+                phases = replay(
+                    system,
+                    shape.size,
+                    shape.capacity,
+                    chains[shape],
+                    2,
+                    20 if needs_all else LIMIT_S,
+                )
             except peers.Absent as absent:
                 found.missing = sorted({*found.missing, str(absent)})
             else:

@@ -1,9 +1,11 @@
-"""Do steps of the Directory grow with what it knows? Processor time of its steps, among few groups and among many.
+"""Do steps of the Directory grow with what it knows? Processor time of its steps, among few groups
+and among many.
 
-One node, one-block groups, invariants and collector off. `put`, `get`: the steps of a whole one, at batch 32. `full`: new groups
-push old ones out, and the node frees at once: the longest step, for each policy. `query`: one query or refusal.
-`event`: a session that holds everything, a node that has everything: the longest step from the end to the last consequence.
-`restart`: from the store on disk to a directory that answers.
+One node, one-block groups, invariants and collector off. `put`, `get`: the steps of a whole one, at
+batch 32. `full`: new groups push old ones out, and the node frees at once: the longest step, for
+each policy. `query`: one query or refusal. `event`: a session that holds everything, a node that
+has everything: the longest step from the end to the last consequence. `restart`: from the store on
+disk to a directory that answers.
 """
 
 from __future__ import annotations
@@ -22,14 +24,23 @@ from benchmarks.step_rate import BARS, CLIENT, HASH, LAYOUT, NODE, Bench
 from pinfold.backends.metadata.lmdb import LmdbStore
 from pinfold.core import commands as c
 from pinfold.core import effects
-from pinfold.core.directory import Directory, ranking
-from pinfold.core.directory.policies import POLICIES
+from pinfold.core.directory import Directory
+from pinfold.core.directory.policy import ranking
+from pinfold.core.directory.policy.policies import POLICIES
 from pinfold.core.directory.state import FORMAT, RECORD_TYPES, GroupRecord
 from pinfold.core.events import Tick
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import Key, Peer, SessionId, Tier, group_id
 from pinfold.core.orders import Free
-from pinfold.core.reports import Condition, Freed, Heartbeat, Inventory, InventoryEntry, Register, Report
+from pinfold.core.reports import (
+    Condition,
+    Freed,
+    Heartbeat,
+    Inventory,
+    InventoryEntry,
+    Register,
+    Report,
+)
 
 FEW = 1_000
 BATCH = 32
@@ -39,7 +50,10 @@ PART = 4_096
 
 
 class Growing(Bench):
-    """`Bench` with a clock. Each step is followed by the Ticks that it wants, and by what the node says to its orders."""
+    """`Bench` with a clock.
+
+    Each step is followed by the Ticks that it wants, and by what the node says to its orders.
+    """
 
     def __init__(self, groups: int, churn: int) -> None:
         super().__init__(0)
@@ -52,7 +66,11 @@ class Growing(Bench):
     def act(self, event: Any, _now: int = 0) -> Any:
         ready = answer = self.timed(event)
         while True:
-            freed = [Freed(send.message.body.copy) for send in ready.send if type(getattr(send.message, "body", None)) is Free]
+            freed = [
+                Freed(send.message.body.copy)
+                for send in ready.send
+                if type(getattr(send.message, "body", None)) is Free
+            ]
             if freed:
                 ready = self.timed(Report(NODE, self.incarnation, tuple(freed)))
             elif ready.alarm <= self.now:
@@ -75,7 +93,9 @@ class Growing(Bench):
     def fresh(self, count: int) -> list[c.Spec]:
         """Groups that nobody has put yet."""
         first, self.made = self.made, self.made + count
-        keys = [Key("t", "m", "r", LAYOUT, f"growth {number}", 1) for number in range(first, self.made)]
+        keys = [
+            Key("t", "m", "r", LAYOUT, f"growth {number}", 1) for number in range(first, self.made)
+        ]
         return [c.Spec(group_id(key), key, (4096,)) for key in keys]
 
     def let_go(self) -> None:
@@ -84,7 +104,9 @@ class Growing(Bench):
             self.command([c.Unpin(hold) for hold in holds[at : at + 256]])
 
     def put_more(self, count: int, batch: int = BATCH) -> None:
-        """New groups, written and let go. A millisecond passes with each batch, and the node is heard."""
+        """New groups, written and let go. A millisecond passes with each batch, and the node is
+        heard.
+        """
         for at in range(0, count, batch):
             self.now += 1
             self.beat()
@@ -110,15 +132,18 @@ class Growing(Bench):
     def turn_over(self, policy: str) -> None:
         """A cache that is about to be full takes new groups."""
         state = self.directory.state
-        high = min(self.directory.config.high, 1000 - 2000 * BATCH // len(state.groups))  # these puts do not wait for space
-        self.directory.config = evolve(self.directory.config, eviction=policy, high=high, low=high - 5)
+        # These puts do not wait for space.
+        high = min(self.directory.config.high, 1000 - 2000 * BATCH // len(state.groups))
+        self.directory.config = evolve(
+            self.directory.config, eviction=policy, high=high, low=high - 5
+        )
         ranking.rebuild(state, self.directory.config)
         state.nodes[NODE].capacity = state.used[NODE] * 1000 // high + BATCH
         before = state.counters.get("evictions", 0)
         self.put_more(self.churn)
         assert state.counters["evictions"] > before
 
-    # ---- the end of a holder of everything -------------------------------------------------------------------
+    # ---- the end of a holder of everything
 
     def session_ends(self) -> None:
         """All groups are pinned; then their session is closed."""
@@ -134,7 +159,12 @@ class Growing(Bench):
         self.session, self.sequence = mine
 
     def beat(self, last: bool = False) -> None:
-        self.step(Heartbeat(NODE, self.incarnation, 1, self.directory.state.numbers.get(NODE, 0), (), last=last), 0)
+        self.step(
+            Heartbeat(
+                NODE, self.incarnation, 1, self.directory.state.numbers.get(NODE, 0), (), last=last
+            ),
+            0,
+        )
 
     def node_goes(self) -> None:
         self.beat(last=True)
@@ -147,15 +177,23 @@ class Growing(Bench):
         self.node_tells()
 
     def node_tells(self) -> None:
-        copies, number = list(self.directory.state.copies_at[NODE]), self.directory.state.numbers.get(NODE, 0)
+        copies, number = (
+            list(self.directory.state.copies_at[NODE]),
+            self.directory.state.numbers.get(NODE, 0),
+        )
         entries = [InventoryEntry(copy, Condition.VERIFIED, HASH, Tier.DRAM, 1) for copy in copies]
         parts = [tuple(entries[at : at + PART]) for at in range(0, len(entries), PART)]
         for part, some in enumerate(parts):
-            self.step(Inventory(NODE, self.incarnation, 1, number, self.now, part, len(parts), some), 0)
+            self.step(
+                Inventory(NODE, self.incarnation, 1, number, self.now, part, len(parts), some), 0
+            )
 
     def restart_s(self, folder: str) -> float:
         state = self.directory.state
-        records = [(effects.GROUPS, group, GroupRecord(record, state.copies[group])) for group, record in state.groups.items()]
+        records = [
+            (effects.GROUPS, group, GroupRecord(record, state.copies[group]))
+            for group, record in state.groups.items()
+        ]
         with self.store(folder) as store:
             store.fence(1)
             store.commit([(effects.META, effects.META, state.meta)])
@@ -167,7 +205,9 @@ class Growing(Bench):
             return thread_time() - begun
 
     def store(self, folder: str) -> LmdbStore:
-        return LmdbStore(folder, RECORD_TYPES, owner="directory/0", shard=0, check=False, versions=FORMAT)
+        return LmdbStore(
+            folder, RECORD_TYPES, owner="directory/0", shard=0, check=False, versions=FORMAT
+        )
 
 
 def resident() -> int:
@@ -193,13 +233,21 @@ def measure(groups: int, churn: int, folder: str) -> dict[str, float]:
         "list by node": lambda: bench.step(c.ListGroups(CLIENT, "", some, node=NODE)),
         "list without a match": lambda: bench.step(c.ListGroups(CLIENT, "", some, tenant="nobody")),
     }
-    found |= {f"query: {name}, ms": min(bench.longest_ms(ask) for _ in range(3)) for name, ask in questions.items()}
+    found |= {
+        f"query: {name}, ms": min(bench.longest_ms(ask) for _ in range(3))
+        for name, ask in questions.items()
+    }
     bench.let_go()
-    found |= {f"full: {policy}, ms": bench.longest_ms(lambda policy=policy: bench.turn_over(policy)) for policy in POLICIES}
+    found |= {
+        f"full: {policy}, ms": bench.longest_ms(lambda policy=policy: bench.turn_over(policy))
+        for policy in POLICIES
+    }
     ends = {
-        "inventory": bench.node_tells, "session end": bench.session_ends, "node lease expiry": bench.node_goes,
+        "inventory": bench.node_tells,
+        "session end": bench.session_ends,
+        "node lease expiry": bench.node_goes,
         "node return": bench.node_comes,
-    }  # fmt: skip
+    }
     return found | {f"event: {name}, ms": bench.longest_ms(run) for name, run in ends.items()}
 
 
@@ -208,7 +256,10 @@ def run(size: Size) -> Found:
     for groups in (FEW, size.groups):
         say(f"  {groups:,} groups")
         # In a process of its own: nothing of one size is in the memory of the next.
-        with TemporaryDirectory(prefix="pinfold-bench-") as folder, get_context("spawn").Pool(1) as pool:
+        with (
+            TemporaryDirectory(prefix="pinfold-bench-") as folder,
+            get_context("spawn").Pool(1) as pool,
+        ):
             measured.append(pool.apply(measure, (groups, size.churn, folder)))
     few, many = measured
     rows = [(name, few[name], figure) for name, figure in many.items()]

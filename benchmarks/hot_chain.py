@@ -1,4 +1,6 @@
-"""How four full nodes with default settings share the reads of one hot chain, for readers on other hosts."""
+"""How four full nodes with default settings share the reads of one hot chain, for readers on other
+hosts.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +29,10 @@ def engine(cache: pinfold.Connection, chain: Sequence[pinfold.Key]) -> list[pinf
 
 
 def busiest_share(read: Reader) -> float:
-    chains = [[pinfold.Key("t", "m", "r", pinfold.Layout(), f"{name}/{at}", 1) for at in range(CHUNKS)] for name in range(50)]
+    chains = [
+        [pinfold.Key("t", "m", "r", pinfold.Layout(), f"{name}/{at}", 1) for at in range(CHUNKS)]
+        for name in range(50)
+    ]
     served = Counter[str]()
     with LocalCluster(OPTIONS) as cluster, pinfold.connect(cluster.endpoint) as cache:
         for chain in chains:
@@ -43,8 +48,18 @@ def busiest_share(read: Reader) -> float:
 
 
 def run(_size: Size) -> Found:
-    found = Found(f"One chain of {CHUNKS} chunks of 2 MiB, written to one of four full nodes. Shared memory is off.")
-    readers = {"`get_cache` with cached routes": plain, "`find_prefix` with pins, then `load_prefix`": engine}
+    found = Found(
+        f"One chain of {CHUNKS} chunks of 2 MiB, written to one of four full nodes. Shared memory "
+        "is off."
+    )
+    readers = {
+        "`get_cache` with cached routes": plain,
+        "`find_prefix` with pins, then `load_prefix`": engine,
+    }
     rows = [(name, f"{busiest_share(read):.0%}") for name, read in readers.items()]
-    found.tables.append(Table(f"Reads after {WARM_UP_S} s of warm-up", ("Reader", "Share of the busiest node"), rows))
+    found.tables.append(
+        Table(
+            f"Reads after {WARM_UP_S} s of warm-up", ("Reader", "Share of the busiest node"), rows
+        )
+    )
     return found

@@ -1,4 +1,6 @@
-"""What keys cost: the ZeroMQ wire with and without them, as between two machines. (On one machine there is a shorter way.)"""
+"""What keys cost: the ZeroMQ wire with and without them, as between two machines. (On one machine
+there is a shorter way.)
+"""
 
 from __future__ import annotations
 
@@ -32,7 +34,9 @@ class Asking:
     def __init__(self, stack: ExitStack, key: KeyPair | None, *, plain: bool = False) -> None:
         context = multiprocessing.get_context("spawn")
         self.pipe, theirs = context.Pipe()
-        context.Process(target=serve, args=(theirs, key and (new_key(), key.public), plain), daemon=True).start()
+        context.Process(
+            target=serve, args=(theirs, key and (new_key(), key.public), plain), daemon=True
+        ).start()
         self.server, _ = self.pipe.recv()
         self.name = Peer(identity_of("bench", key))
         self.wire = stack.enter_context(zmq.ClientWire(self.name, key=key))
@@ -44,13 +48,19 @@ class Asking:
 
     def group(self, number: int) -> None:
         indices, checksums = tuple(range(BLOCKS)), (0,) * BLOCKS
-        self.wire.send(self.server, Write(self.name, str(number), COPY, indices, checksums, self.blocks))
+        self.wire.send(
+            self.server, Write(self.name, str(number), COPY, indices, checksums, self.blocks)
+        )
 
 
 def run(size: Size) -> Found:
-    found = Found("The wire with keys beside the wire without, over TCP on loopback; a group is 16 blocks of 1 MiB.")
+    found = Found(
+        "The wire with keys beside the wire without, over TCP on loopback; a group is 16 blocks "
+        "of 1 MiB."
+    )
     with ExitStack() as stack:
-        stack.enter_context(patch("pinfold.transport.dialer.connect", return_value=None))  # no Unix socket: it is not encrypted
+        # No Unix socket: it is not encrypted.
+        stack.enter_context(patch("pinfold.transport.dialer.connect", return_value=None))
         locked, without = Asking(stack, new_key()), Asking(stack, None)
         trusting = Asking(stack, new_key(), plain=True)
         messages = size.transfers * MESSAGES_A_TRANSFER
@@ -60,9 +70,31 @@ def run(size: Size) -> Found:
             ("groups", size.transfers, GROUPS_IN_FLIGHT),
         ):
 
-            def side(name: str, one: Asking, what: str = what, count: int = count, in_flight: int = in_flight) -> Side:
-                return Side(name, "", partial(window, one.wire, one.group if what == "groups" else one.stat, count, in_flight))
+            def side(
+                name: str,
+                one: Asking,
+                what: str = what,
+                count: int = count,
+                in_flight: int = in_flight,
+            ) -> Side:
+                return Side(
+                    name,
+                    "",
+                    partial(
+                        window,
+                        one.wire,
+                        one.group if what == "groups" else one.stat,
+                        count,
+                        in_flight,
+                    ),
+                )
 
-            found.lines.append(compare(what, side("with keys", locked), side("without", without), size.rounds))
-            found.lines.append(compare(f"{what}, keys.plain", side("", trusting), side("without", without), size.rounds))
+            found.lines.append(
+                compare(what, side("with keys", locked), side("without", without), size.rounds)
+            )
+            found.lines.append(
+                compare(
+                    f"{what}, keys.plain", side("", trusting), side("without", without), size.rounds
+                )
+            )
     return found

@@ -1,6 +1,8 @@
-"""What the sections share: ours and a peer's do the same by turns, in short slices of one run, so that both meet the same noise.
+"""What the sections share: ours and a peer's do the same by turns, in short slices of one run, so
+that both meet the same noise.
 
-Machines are shared and moody: the ratio of neighbouring slices counts, the rates behind it are of this machine and this hour.
+Machines are shared and moody: the ratio of neighbouring slices counts, the rates behind it are of
+this machine and this hour.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ from typing import Any
 
 from attrs import define, field
 
-from pinfold.job.report import Latency
+from pinfold.workloads.report import Latency
 
 
 @define(frozen=True)
@@ -49,7 +51,10 @@ class Slice:
 
 @define
 class Side:
-    """One of two that are compared. `promise`: what is sure when a call has come back. `work` does one slice."""
+    """One of two that are compared.
+
+    `promise`: what is sure when a call has come back. `work` does one slice.
+    """
 
     name: str
     promise: str
@@ -69,7 +74,11 @@ class Side:
         return self.latency.percentile_us(990) / self.latency.percentile_us(500)
 
     def told(self) -> dict[str, Any]:
-        figures: dict[str, Any] = {"name": self.name, "promise": self.promise, "per_s": round(median(self.rates), 1)}
+        figures: dict[str, Any] = {
+            "name": self.name,
+            "promise": self.promise,
+            "per_s": round(median(self.rates), 1),
+        }
         if self.latency.count:
             figures |= {"latency_us": self.latency.summary(), "tail": round(self.tail, 2)}
         return figures
@@ -77,8 +86,11 @@ class Side:
 
 @define
 class Line:
-    """Ours beside a peer; `peer` None: it is not here. `bar`: the least ratio that is wanted. `tail_bar`: the most that our
-    p99 / p50 may be of the peer's. 0: nothing is wanted."""
+    """Ours beside a peer; `peer` None: it is not here.
+
+    `bar`: the least ratio that is wanted. `tail_bar`: the most that our p99 / p50 may be of the
+    peer's. 0: nothing is wanted.
+    """
 
     name: str
     ours: Side
@@ -89,7 +101,13 @@ class Line:
     @property
     def ratios(self) -> list[float]:
         """Of each round, rising."""
-        return sorted(ours / theirs for ours, theirs in zip(self.ours.rates, self.peer.rates, strict=True)) if self.peer else []
+        return (
+            sorted(
+                ours / theirs for ours, theirs in zip(self.ours.rates, self.peer.rates, strict=True)
+            )
+            if self.peer
+            else []
+        )
 
     @property
     def met(self) -> bool | None:
@@ -97,13 +115,30 @@ class Line:
 
     @property
     def tail_met(self) -> bool | None:
-        return self.ours.tail <= self.tail_bar * self.peer.tail if self.tail_bar and self.peer else None
+        return (
+            self.ours.tail <= self.tail_bar * self.peer.tail
+            if self.tail_bar and self.peer
+            else None
+        )
 
     def told(self) -> dict[str, Any]:
-        found: dict[str, Any] = {"name": self.name, "ours": self.ours.told(), "peer": self.peer and self.peer.told()}
+        found: dict[str, Any] = {
+            "name": self.name,
+            "ours": self.ours.told(),
+            "peer": self.peer and self.peer.told(),
+        }
         if ratios := self.ratios:
-            found["ratio"] = {"min": round(ratios[0], 4), "median": round(median(ratios), 4), "max": round(ratios[-1], 4)}
-        return found | {"bar": self.bar, "met": self.met, "tail_bar": self.tail_bar, "tail_met": self.tail_met}
+            found["ratio"] = {
+                "min": round(ratios[0], 4),
+                "median": round(median(ratios), 4),
+                "max": round(ratios[-1], 4),
+            }
+        return found | {
+            "bar": self.bar,
+            "met": self.met,
+            "tail_bar": self.tail_bar,
+            "tail_met": self.tail_met,
+        }
 
 
 @define
@@ -125,15 +160,30 @@ class Found:
     missing: list[str] = field(factory=list)
 
     def told(self) -> dict[str, Any]:
-        tables = [{"title": table.title, "head": table.head, "rows": table.rows} for table in self.tables]
-        return {"about": self.about, "missing": self.missing, "lines": [line.told() for line in self.lines], "tables": tables}
+        tables = [
+            {"title": table.title, "head": table.head, "rows": table.rows} for table in self.tables
+        ]
+        return {
+            "about": self.about,
+            "missing": self.missing,
+            "lines": [line.told() for line in self.lines],
+            "tables": tables,
+        }
 
 
 def python() -> str:
-    """The Python that runs this. One that was built without optimisation, as pyenv does unless it is asked, takes half as long
-    again. Those of distributions, in /usr, have it, though they don't say so."""
-    optimised = sys.base_prefix == "/usr" or "--enable-optimizations" in str(sysconfig.get_config_var("CONFIG_ARGS"))
-    return f"Python {platform.python_version()}{'' if optimised else ', built without --enable-optimizations'}"
+    """The Python that runs this.
+
+    One that was built without optimisation, as pyenv does unless it is asked, takes half as long
+    again. Those of distributions, in /usr, have it, though they don't say so.
+    """
+    optimised = sys.base_prefix == "/usr" or "--enable-optimizations" in str(
+        sysconfig.get_config_var("CONFIG_ARGS")
+    )
+    return (
+        "Python "
+        f"{platform.python_version()}{'' if optimised else ', built without --enable-optimizations'}"
+    )
 
 
 def say(sentence: str) -> None:

@@ -1,6 +1,8 @@
-"""Commands that are acknowledged once they are on disk, from one client process with several under way, beside puts of etcd.
+"""Commands that are acknowledged once they are on disk, from one client process with several under
+way, beside puts of etcd.
 
-Ours are pins and their ends, spoken straight to the directory: numbered commands of one session, without the client library.
+Ours are pins and their ends, spoken straight to the directory: numbered commands of one session,
+without the client library.
 """
 
 from __future__ import annotations
@@ -51,7 +53,9 @@ class Session:
     def hear(self) -> list:
         heard = [message for _, message in self.wire.poll(ANSWER_MS)]
         if not heard:
-            raise TimeoutError(f"the directory has not answered for {ANSWER_MS} ms: {self.wire.take_problems()}")
+            raise TimeoutError(
+                f"the directory has not answered for {ANSWER_MS} ms: {self.wire.take_problems()}"
+            )
         return heard
 
     def next(self) -> Body:
@@ -67,7 +71,9 @@ class Session:
         while True:
             while len(under_way) < flight and perf_counter() - begun < seconds:
                 self.sequence += 1
-                body = self.next() if batch == 1 else Batch(tuple([self.next() for _ in range(batch)]))
+                body = (
+                    self.next() if batch == 1 else Batch(tuple([self.next() for _ in range(batch)]))
+                )
                 low = next(iter(under_way), self.sequence)
                 under_way[self.sequence] = perf_counter_ns()
                 self.wire.send(self.directory, Command(ME, self.session, self.sequence, low, body))
@@ -75,7 +81,11 @@ class Session:
                 return Slice(len(took) * batch, perf_counter() - begun, took)
             for message in self.hear():
                 took.append(perf_counter_ns() - under_way.pop(message.sequence))
-                for answer in message.answer.items if isinstance(message.answer, BatchAnswer) else (message.answer,):
+                for answer in (
+                    message.answer.items
+                    if isinstance(message.answer, BatchAnswer)
+                    else (message.answer,)
+                ):
                     assert isinstance(answer, Pinned | Released), answer
                     if isinstance(answer, Pinned):
                         self.holds.append(answer.hold)
@@ -92,7 +102,9 @@ def puts(etcd: peers.Etcd, flight: int, batch: int, seconds: float) -> Slice:
             if batch == 1:
                 await client.put(keys[0], b"v" * 64)
             else:
-                await client.transaction([], [client.transactions.put(key, b"v" * 64) for key in keys], [])
+                await client.transaction(
+                    [], [client.transactions.put(key, b"v" * 64) for key in keys], []
+                )
             took.append(perf_counter_ns() - start)
 
     async def all_of_them() -> None:
@@ -104,16 +116,22 @@ def puts(etcd: peers.Etcd, flight: int, batch: int, seconds: float) -> Slice:
 
 
 def run(size: Size) -> Found:
-    found = Found("One client process; pinfold without the client library, etcd (one member) through aetcd.")
+    found = Found(
+        "One client process; pinfold without the client library, etcd (one member) through aetcd."
+    )
     with TemporaryDirectory(prefix="pinfold-bench-") as folder, ExitStack() as stack:
         etcd = peers.enter(stack, peers.etcd(Path(folder, "etcd")), found.missing)
-        cluster = stack.enter_context(LocalCluster(ClusterOptions(("n1",), Path(folder, "pinfold"), VALUES, stores=())))
+        cluster = stack.enter_context(
+            LocalCluster(ClusterOptions(("n1",), Path(folder, "pinfold"), VALUES, stores=()))
+        )
         with pinfold.connect(cluster.endpoint) as cache:
             cache.put_many([(key(number), [BLOCK]) for number in range(KNOWN)])
         session = Session(stack.enter_context(ClientWire(ME)), cluster.endpoint)
         for name, own, theirs, bar in SHAPES:
             promise = "validated, applied exactly once, synced"
             ours = Side("pinfold", promise, partial(session.work, *own, size.slice_s))
-            peer = etcd and Side("etcd", PROMISES[theirs[1]], partial(puts, etcd, *theirs, size.slice_s))
+            peer = etcd and Side(
+                "etcd", PROMISES[theirs[1]], partial(puts, etcd, *theirs, size.slice_s)
+            )
             found.lines.append(compare(name, ours, peer, size.rounds, bar))
     return found

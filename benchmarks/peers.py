@@ -1,4 +1,5 @@
-"""What comes from outside: redis-server and etcd as children on free ports of loopback, and the public traces.
+"""What comes from outside: redis-server and etcd as children on free ports of loopback, and the
+public traces.
 
 The children keep their data in a folder beside ours, and end with the run, however it ends.
 """
@@ -57,7 +58,9 @@ def library(name: str) -> Any:
     try:
         return import_module(name)
     except ImportError:
-        raise Absent(f"the library {name} is missing: pip install 'pinfold[bench]', as `make bench` does") from None
+        raise Absent(
+            f"the library {name} is missing: pip install 'pinfold[bench]', as `make bench` does"
+        ) from None
 
 
 @contextmanager
@@ -66,7 +69,9 @@ def _child(program: str, package: str, arguments: Sequence[str]) -> Iterator[int
         raise Absent(f"{program} is missing: on Debian, apt install {package}")
     # The kernel ends it if we are killed; Ctrl-C is for us alone.
     command = ["setpriv", "--pdeathsig", "KILL", program, *arguments]
-    process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, process_group=0)
+    process = subprocess.Popen(
+        command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, process_group=0
+    )
     try:
         yield process.pid
     finally:
@@ -98,7 +103,18 @@ def redis_server(folder: Path, *flags: str, durable: bool) -> Iterator[Any]:
     port = free_port()
     folder.mkdir()
     keep = ("--appendonly", "yes", "--appendfsync", "always") if durable else ()
-    arguments = ("--bind", "127.0.0.1", "--port", str(port), "--dir", str(folder), "--save", "", *keep, *flags)
+    arguments = (
+        "--bind",
+        "127.0.0.1",
+        "--port",
+        str(port),
+        "--dir",
+        str(folder),
+        "--save",
+        "",
+        *keep,
+        *flags,
+    )
     with _child("redis-server", "redis-server", arguments), redis.Redis(port=port) as client:
         _until_up(client.ping, redis.ConnectionError)
         yield client
@@ -119,10 +135,25 @@ def etcd(folder: Path) -> Iterator[Etcd]:
     port = free_port()
     own, others = f"http://127.0.0.1:{port}", f"http://127.0.0.1:{free_port()}"
     arguments = (
-        "--name", "one", "--data-dir", str(folder), "--logger", "zap", "--log-level", "error",
-        "--listen-client-urls", own, "--advertise-client-urls", own,
-        "--listen-peer-urls", others, "--initial-advertise-peer-urls", others, "--initial-cluster", f"one={others}",
-    )  # fmt: skip
+        "--name",
+        "one",
+        "--data-dir",
+        str(folder),
+        "--logger",
+        "zap",
+        "--log-level",
+        "error",
+        "--listen-client-urls",
+        own,
+        "--advertise-client-urls",
+        own,
+        "--listen-peer-urls",
+        others,
+        "--initial-advertise-peer-urls",
+        others,
+        "--initial-cluster",
+        f"one={others}",
+    )
     with _child("etcd", "etcd-server", arguments), asyncio.Runner() as runner:
         client = aetcd.Client("127.0.0.1", port)
         _until_up(lambda: runner.run(client.status()), aetcd.ClientError)
@@ -131,8 +162,9 @@ def etcd(folder: Path) -> Iterator[Etcd]:
 
 
 class Mooncake:
-    """A client of Mooncake Store whose room is in another process on this machine, reached over TCP. Blocks go from and to one
-    registered buffer."""
+    """A client of Mooncake Store whose room is in another process on this machine, reached over
+    TCP. Blocks go from and to one registered buffer.
+    """
 
     def __init__(self, store: Any, blocks: int, size: int) -> None:
         self._store = store
@@ -179,15 +211,34 @@ def mooncake(blocks: int, size: int, room: int) -> Iterator[Mooncake]:
 
 @contextmanager
 def mooncake_servers(room: int, *flags: str) -> Iterator[tuple[int, int, int]]:
-    """The master's port, and the process IDs of the master and of the process that holds the memory."""
+    """The master's port, and the process IDs of the master and of the process that holds the
+    memory.
+    """
     if find_spec("mooncake") is None:
-        raise Absent("Mooncake is missing: apt install libibverbs1 libnuma1, pip install mooncake-transfer-engine-non-cuda")
+        raise Absent(
+            "Mooncake is missing: apt install libibverbs1 libnuma1, pip install "
+            "mooncake-transfer-engine-non-cuda"
+        )
     port = free_port()
-    arguments = ("--port", str(port), "--metrics_port", str(free_port()), "--rpc_address", "127.0.0.1", "--minloglevel", "2")
-    with _child(str(Path(sys.executable).with_name("mooncake_master")), "", (*arguments, *flags)) as master:
+    arguments = (
+        "--port",
+        str(port),
+        "--metrics_port",
+        str(free_port()),
+        "--rpc_address",
+        "127.0.0.1",
+        "--minloglevel",
+        "2",
+    )
+    with _child(
+        str(Path(sys.executable).with_name("mooncake_master")), "", (*arguments, *flags)
+    ) as master:
         ours, theirs = multiprocessing.Pipe()
-        process = multiprocessing.get_context("spawn").Process(target=_mooncake_room, args=(port, room, theirs), daemon=True)
-        _until_up(lambda: socket.create_connection(("127.0.0.1", port)).close(), OSError)  # a client that finds nobody gives up
+        process = multiprocessing.get_context("spawn").Process(
+            target=_mooncake_room, args=(port, room, theirs), daemon=True
+        )
+        # A client that finds nobody gives up.
+        _until_up(lambda: socket.create_connection(("127.0.0.1", port)).close(), OSError)
         process.start()
         theirs.close()
         try:

@@ -1,10 +1,11 @@
-"""Managers that prove nothing, the yardsticks of step_rate.py: vLLM's, and the least that one can do.
+"""Managers that prove nothing, the yardsticks of step_rate.py: vLLM's, and the least that one can
+do.
 
-The least: an ordered dictionary, a free list, reference counts and LRU eviction; no owner, no durability, no epoch, no
-refusal worth the name, one thread.
+The least: an ordered dictionary, a free list, reference counts and LRU eviction; no owner, no
+durability, no epoch, no refusal worth the name, one thread.
 
-A put cycle is allocate + insert + seal of one group, evicting the longest untouched unreferenced one when no
-slot is free. A get cycle is lookup + reference, then unreference.
+A put cycle is allocate + insert + seal of one group, evicting the longest untouched unreferenced
+one when no slot is free. A get cycle is lookup + reference, then unreference.
 """
 
 from __future__ import annotations
@@ -30,8 +31,10 @@ class ReferenceManager:
         self.groups: OrderedDict[bytes, list[int]] = OrderedDict()
 
     def put(self, keys: Sequence[bytes]) -> list[int]:
-        """Take a slot for each new key and return the slots, -1 for a key that is there. Raises `MemoryError`
-        if all are in use; what was taken before stays taken."""
+        """Take a slot for each new key and return the slots, -1 for a key that is there.
+
+        Raises `MemoryError` if all are in use; what was taken before stays taken.
+        """
         groups, free, slots = self.groups, self.free, []
         for key in keys:
             if key in groups:
@@ -49,7 +52,9 @@ class ReferenceManager:
             groups[key][REFS] = 0
 
     def get(self, keys: Sequence[bytes]) -> list[int]:
-        """Reference each key and return the slots, up to the first that is not there or not sealed."""
+        """Reference each key and return the slots, up to the first that is not there or not
+        sealed.
+        """
         groups, slots = self.groups, []
         touch = groups.move_to_end
         for key in keys:
@@ -68,8 +73,10 @@ class ReferenceManager:
             groups[key][REFS] -= 1
 
     def evict(self) -> int:
-        """The slot of the longest untouched group that nobody uses; the group is gone. Those in use on the
-        way count as touched: they were, by whoever uses them."""
+        """The slot of the longest untouched group that nobody uses; the group is gone.
+
+        Those in use on the way count as touched: they were, by whoever uses them.
+        """
         groups = self.groups
         for _ in range(len(groups)):
             key, group = groups.popitem(last=False)
@@ -112,16 +119,24 @@ def best() -> tuple[Make, str, list[str]]:
     try:
         VllmManager(1)
     except ImportError:
-        return ReferenceManager, "reference", ["vLLM is not here, so the least manager stands in for its own: pip install vllm"]
+        return (
+            ReferenceManager,
+            "reference",
+            ["vLLM is not here, so the least manager stands in for its own: pip install vllm"],
+        )
     return VllmManager, "vLLM", []
 
 
 def cycles(make: Make, kind: str, batch: int, slots: int, seconds: float) -> Slice:
-    """Puts of new keys into free slots, or gets that all hit; `batch` keys a call. Until all slots are used, again and again."""
+    """Puts of new keys into free slots, or gets that all hit; `batch` keys a call.
+
+    Until all slots are used, again and again.
+    """
     names = count()
     done, spent = 0, 0.0
     while spent < seconds:
-        # Keys are made outside of what is measured: both sides of the comparison are handed ready ones.
+        # Keys are made outside of what is measured: both sides of the comparison are handed ready
+        # ones.
         manager, keys = make(slots), [next(names).to_bytes(16, "big") for _ in range(slots)]
         batches = [keys[at : at + batch] for at in range(0, slots, batch)]
         first, last = manager.put, manager.seal

@@ -13,17 +13,24 @@ from statistics import median
 from time import strftime
 
 from benchmarks.measure import Found, Line, python
-from pinfold.job import plot
+from pinfold.workloads import plot
 
 ROW_HIGH, BAR_HIGH = 26, 14
 
 
 def text(name: str, found: Found) -> Iterator[str]:
-    """A section as Markdown. Each table of comparisons is followed by what its two sides guarantee."""
+    """A section as Markdown. Each table of comparisons is followed by what its two sides
+    guarantee.
+    """
     yield f"\n`{name}`: {found.about}"
     yield from (f"\nSkipped: {sentence}." for sentence in found.missing)
     for promises, lines in groupby(found.lines, _promises):
-        yield from _table([("Operation", "ops/s", "Baseline ops/s", "Ratio (min-max)", "p50 / p99, us"), *map(_row, lines)])
+        yield from _table(
+            [
+                ("Operation", "ops/s", "Baseline ops/s", "Ratio (min-max)", "p50 / p99, us"),
+                *map(_row, lines),
+            ]
+        )
         yield "\n" + " ".join(f"{promise}." for promise in promises)
     for table in found.tables:
         yield f"\n**{table.title}**"
@@ -39,24 +46,34 @@ def _table(rows: list[tuple[str, ...]]) -> Iterator[str]:
 
 
 def write(page: Path, name: str, found: Found) -> None:
-    """Put a section between its two marks on a page; what was measured on a device has a place of its own."""
+    """Put a section between its two marks on a page; what was measured on a device has a place of
+    its own.
+    """
     mark = name + ("-device" if os.environ.get("PINFOLD_DEVICE", "cpu") != "cpu" else "")
     before, begin, rest = page.read_text(encoding="utf-8").partition(f"<!-- {mark} -->\n")
     _, end, after = rest.partition(f"<!-- end of {mark} -->\n")
     if not end:
         raise SystemExit(f"{page} has no place for {mark}")
-    page.write_text("".join([before, begin, "\n".join(text(name, found)), f"\n\n{_setting()}\n\n", end, after]), encoding="utf-8")
+    page.write_text(
+        "".join([before, begin, "\n".join(text(name, found)), f"\n\n{_setting()}\n\n", end, after]),
+        encoding="utf-8",
+    )
 
 
 def _setting() -> str:
     model = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
     commit = subprocess.getoutput("git rev-parse --short HEAD 2>/dev/null") or "unknown"
-    cores = f"{os.cpu_count()} cores ({model[1] if model else os.uname().machine}), load average {os.getloadavg()[0]:.1f}"
+    cores = (
+        f"{os.cpu_count()} cores ({model[1] if model else os.uname().machine}), load average "
+        f"{os.getloadavg()[0]:.1f}"
+    )
     return f"Measured on {strftime('%Y-%m-%d')} at commit `{commit}`: {cores}, {python()}."
 
 
 def _promises(line: Line) -> list[str]:
-    return [f"{side.name}: {side.promise}" for side in (line.ours, line.peer) if side and side.promise]
+    return [
+        f"{side.name}: {side.promise}" for side in (line.ours, line.peer) if side and side.promise
+    ]
 
 
 def _row(line: Line) -> tuple[str, ...]:
@@ -64,7 +81,11 @@ def _row(line: Line) -> tuple[str, ...]:
     rates = [_rate(median(side.rates)) if side else "-" for side in (line.ours, line.peer)]
     ratio = f"{median(ratios):.2f} ({ratios[0]:.2f}-{ratios[-1]:.2f})" if ratios else "-"
     latency = line.ours.latency
-    times = f"{latency.percentile_us(500):,.0f} / {latency.percentile_us(990):,.0f}" if latency.count else "-"
+    times = (
+        f"{latency.percentile_us(500):,.0f} / {latency.percentile_us(990):,.0f}"
+        if latency.count
+        else "-"
+    )
     return line.name, *rates, ratio, times
 
 
@@ -76,19 +97,28 @@ def _cell(cell: float | str) -> str:
     return cell if isinstance(cell, str) else f"{cell:,}"
 
 
-# ---- the page ------------------------------------------------------------------------------------------------
+# ---- the page
 
 
 def page(sections: Mapping[str, Found], raw: str) -> str:
     parts = []
     for name, found in sections.items():
         charts = _charts(found.lines) if found.lines else []
-        parts += [f"<h2>{escape(name)}</h2><p>{escape(' '.join([found.about, *found.missing]))}</p>", plot.charts(charts)]
+        parts += [
+            f"<h2>{escape(name)}</h2><p>{escape(' '.join([found.about, *found.missing]))}</p>",
+            plot.charts(charts),
+        ]
         promises = [(line.name, *_promises(line)) for line in found.lines]
         tables = [plot.table("Guarantees when a call returns", ("", "ours", "peer"), promises)]
-        tables += [plot.table(table.title, table.head, [tuple(map(_cell, row)) for row in table.rows]) for table in found.tables]
+        tables += [
+            plot.table(table.title, table.head, [tuple(map(_cell, row)) for row in table.rows])
+            for table in found.tables
+        ]
         parts.append(f'<div class="tables">{"".join(tables)}</div>')
-    about = "Timed comparisons are interleaved in one run. Absolute speeds depend on the host; hit rates do not."
+    about = (
+        "Timed comparisons are interleaved in one run. Absolute speeds depend on the host; hit "
+        "rates do not."
+    )
     return plot.page("Benchmarks", about, parts, raw)
 
 
@@ -97,15 +127,22 @@ def _charts(lines: list[Line]) -> Iterator[str]:
     if compared:
         yield ratio_chart(compared)
     spans = [
-        (f"{line.name}: {side.name}", *map(side.latency.summary().__getitem__, ("p50", "p99", "p999")))
-        for line in lines for side in (line.ours, line.peer) if side and side.latency.count
-    ]  # fmt: skip
+        (
+            f"{line.name}: {side.name}",
+            *map(side.latency.summary().__getitem__, ("p50", "p99", "p999")),
+        )
+        for line in lines
+        for side in (line.ours, line.peer)
+        if side and side.latency.count
+    ]
     if spans:
         yield plot.span_chart("How long a call takes", spans)
 
 
 def ratio_chart(lines: list[Line]) -> str:
-    """A row per comparison: from the least to the greatest ratio, a dot at the median, the bar as an upright line."""
+    """A row per comparison: from the least to the greatest ratio, a dot at the median, the bar as
+    an upright line.
+    """
     every = [ratio for line in lines for ratio in (*line.ratios, line.bar or 1.0)]
     left = 24 + 7 * max(len(line.name) for line in lines)
     axis = plot.log_axis(min(every), max(every), left, plot.WIDTH - 60)
@@ -113,18 +150,31 @@ def ratio_chart(lines: list[Line]) -> str:
     parts = []
     for tick in axis.ticks:
         x = axis.at(tick)
-        parts.append(f'<line x1="{x:.1f}" y1="{plot.TOP}" x2="{x:.1f}" y2="{bottom}" class="grid"/>')
+        parts.append(
+            f'<line x1="{x:.1f}" y1="{plot.TOP}" x2="{x:.1f}" y2="{bottom}" class="grid"/>'
+        )
         parts.append(f'<text x="{x:.1f}" y="{bottom + 16}" text-anchor="middle">{tick:g}</text>')
     for row, line in enumerate(lines):
         y, ratios = plot.TOP + ROW_HIGH * row + ROW_HIGH / 2, line.ratios
         low, middle, high = axis.at(ratios[0]), axis.at(median(ratios)), axis.at(ratios[-1])
-        parts.append(f'<text x="{left - 8}" y="{y + 4}" text-anchor="end">{escape(line.name)}</text>')
+        parts.append(
+            f'<text x="{left - 8}" y="{y + 4}" text-anchor="end">{escape(line.name)}</text>'
+        )
         parts.append(f'<line x1="{low:.1f}" y1="{y}" x2="{high:.1f}" y2="{y}" class="span"/>')
         parts.append(f'<circle cx="{middle:.1f}" cy="{y}" r="5" class="dot s0"/>')
         if line.bar:
             x, up, down = axis.at(line.bar), y - BAR_HIGH / 2, y + BAR_HIGH / 2
             style = 'class="line s1" style="stroke-dasharray: none"'
             parts.append(f'<line x1="{x:.1f}" y1="{up}" x2="{x:.1f}" y2="{down}" {style}/>')
-        parts.append(f'<text x="{plot.WIDTH - 52}" y="{y + 4}" class="value">{median(ratios):.3g}</text>')
-    svg = f'<svg viewBox="0 0 {plot.WIDTH} {bottom + 24}" role="img" aria-label="ratios">{"".join(parts)}</svg>'
-    return plot.figure("Ours as a share of the peer's rate", svg, "from min to max, dot: median, upright line: the bar")
+        parts.append(
+            f'<text x="{plot.WIDTH - 52}" y="{y + 4}" class="value">{median(ratios):.3g}</text>'
+        )
+    svg = (
+        f'<svg viewBox="0 0 {plot.WIDTH} {bottom + 24}" role="img" '
+        f'aria-label="ratios">{"".join(parts)}</svg>'
+    )
+    return plot.figure(
+        "Ours as a share of the peer's rate",
+        svg,
+        "from min to max, dot: median, upright line: the bar",
+    )

@@ -1,8 +1,9 @@
-"""Cycles of the Directory in one process, beside a manager that proves nothing: vLLM's where it is installed, else the least one.
+"""Cycles of the Directory in one process, beside a manager that proves nothing: vLLM's where it is
+installed, else the least one.
 
-put = Create + Sealed, get = Pin + Unpin, get_run = the same with one hold for a batch; at batch 1, 32 and 256, invariants off,
-one node, one session, one-block groups. Where the Directory's time goes:
-`python -m cProfile -s tottime -m benchmarks step_rate --quick`.
+put = Create + Sealed, get = Pin + Unpin, get_run = the same with one hold for a batch; at batch 1,
+32 and 256, invariants off, one node, one session, one-block groups. Where the Directory's time
+goes: `python -m cProfile -s tottime -m benchmarks step_rate --quick`.
 """
 
 from __future__ import annotations
@@ -57,7 +58,9 @@ class Bench:
         for at in range(0, len(specs), batch):
             made = self.command([Create(spec) for spec in specs[at : at + batch]])
             assert type(made[-1]) is Created, made[-1]
-            self.step(Report(NODE, self.incarnation, tuple([Sealed(one.copy, HASH) for one in made])), 0)
+            self.step(
+                Report(NODE, self.incarnation, tuple([Sealed(one.copy, HASH) for one in made])), 0
+            )
 
     def get(self, batch: int, specs: list[Spec]) -> None:
         for at in range(0, len(specs), batch):
@@ -67,7 +70,9 @@ class Bench:
 
     def get_run(self, batch: int, specs: list[Spec]) -> None:
         for at in range(0, len(specs), batch):
-            (pinned,) = self.command([PinPrefix(tuple([spec.group for spec in specs[at : at + batch]]))])
+            (pinned,) = self.command(
+                [PinPrefix(tuple([spec.group for spec in specs[at : at + batch]]))]
+            )
             self.command([Unpin(pinned.hold, len(pinned.routes))])
 
 
@@ -87,12 +92,13 @@ def cycles(kind: str, batch: int, groups: int) -> Slice:
 
 
 def warm(megabytes: int) -> list[list[int]]:
-    """Give the process memory that it keeps, as a server has after its first minutes: a fresh page costs more than a step.
+    """Give the process memory that it keeps, as a server has after its first minutes: a fresh page
+    costs more than a step.
 
     The ballast that is returned keeps the allocator from giving the arenas back.
     """
     junk = [[number] for number in range(megabytes * 8_000)]
-    return junk[:: 4_000]
+    return junk[::4_000]
 
 
 def run(size: Size) -> Found:
@@ -101,9 +107,28 @@ def run(size: Size) -> Found:
     found = Found("One process, no network or disk; one-block groups.", missing=missing)
     for kind, bar in BARS.items():
         for batch in BATCHES:
-            ours = Side("pinfold", "validated and ready to commit", partial(cycles, kind, batch, size.cycles))
-            theirs = partial(reference_manager.cycles, make, kind.removesuffix("_run"), batch, size.cycles, size.slice_s)
+            ours = Side(
+                "pinfold",
+                "validated and ready to commit",
+                partial(cycles, kind, batch, size.cycles),
+            )
+            theirs = partial(
+                reference_manager.cycles,
+                make,
+                kind.removesuffix("_run"),
+                batch,
+                size.cycles,
+                size.slice_s,
+            )
             peer = Side(name, "reference counts", theirs)
-            found.lines.append(compare(f"{kind}, batch {batch}", ours, peer, size.rounds, 0.0 if name == "vLLM" else bar))
+            found.lines.append(
+                compare(
+                    f"{kind}, batch {batch}",
+                    ours,
+                    peer,
+                    size.rounds,
+                    0.0 if name == "vLLM" else bar,
+                )
+            )
     assert ballast
     return found

@@ -1,4 +1,6 @@
-"""Tenant isolation on real processes: one tenant's read latency while another writes as fast as it may."""
+"""Tenant isolation on real processes: one tenant's read latency while another writes as fast as it
+may.
+"""
 
 from __future__ import annotations
 
@@ -43,10 +45,16 @@ def run(size: Size) -> Found:
     took: dict[str, list[float]] = {name: [] for name in CASES}
     rates = dict.fromkeys(CASES, 0.0)
     nodes, rounds = ("n1", "n2"), size.rounds // 2
-    with LocalCluster(ClusterOptions(nodes, stores=(), values=VALUES)) as cluster, pinfold.connect(cluster.endpoint) as cache:
+    with (
+        LocalCluster(ClusterOptions(nodes, stores=(), values=VALUES)) as cluster,
+        pinfold.connect(cluster.endpoint) as cache,
+    ):
         for node in nodes:
             cache.put_cache(key("chat", node), [os.urandom(MIB)] * BLOCKS, node=node, keep_pin=True)
-        writers = [context.Process(target=write, args=(cluster.endpoint, running, written), daemon=True) for _ in range(WRITERS)]
+        writers = [
+            context.Process(target=write, args=(cluster.endpoint, running, written), daemon=True)
+            for _ in range(WRITERS)
+        ]
         for writer in writers:
             writer.start()
         running.set()
@@ -66,8 +74,22 @@ def run(size: Size) -> Found:
         for writer in writers:
             writer.terminate()
             writer.join()
-    p50, p99 = ({name: sorted(each)[len(each) * at // 100] for name, each in took.items()} for at in (50, 99))
-    rows = [(name, round(rates[name]), f"{p50[name]:.1f} / {p99[name]:.1f}", f"{p99[name] / p99['None']:.2f}") for name in CASES]
+    p50, p99 = (
+        {name: sorted(each)[len(each) * at // 100] for name, each in took.items()}
+        for at in (50, 99)
+    )
+    rows = [
+        (
+            name,
+            round(rates[name]),
+            f"{p50[name]:.1f} / {p99[name]:.1f}",
+            f"{p99[name] / p99['None']:.2f}",
+        )
+        for name in CASES
+    ]
     head = ("Bulk writer", "Written, MiB/s", "Read p50 / p99, ms", "p99 / p99 alone")
-    about = f"Two full DRAM nodes, groups of {BLOCKS} MiB over sockets, {WRITERS} writer processes at nice 19, cases interleaved."
+    about = (
+        f"Two full DRAM nodes, groups of {BLOCKS} MiB over sockets, {WRITERS} writer processes at "
+        "nice 19, cases interleaved."
+    )
     return Found(about, tables=[Table("One tenant reads while another writes", head, rows)])

@@ -1,4 +1,6 @@
-"""A small transformer, for whoever has to see that its K/V are the same afterwards, or what they save."""
+"""A small transformer, for whoever has to see that its K/V are the same afterwards, or what they
+save.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +12,9 @@ from torch.nn.functional import scaled_dot_product_attention
 class Toy:
     """Causal attention over random weights, which follow from the shape alone."""
 
-    def __init__(self, layers: int, heads: int, dim: int, vocabulary: int, device: str = "cpu") -> None:
+    def __init__(
+        self, layers: int, heads: int, dim: int, vocabulary: int, device: str = "cpu"
+    ) -> None:
         chance, width = torch.Generator().manual_seed(0), heads * dim
         self.heads, self.dim, self.device = heads, dim, device
 
@@ -22,13 +26,23 @@ class Toy:
         self.layers = [[made(*shape) for shape in sides] for _ in range(layers)]
 
     @torch.inference_mode()
-    def __call__(self, tokens: list[int], past: list[Tensor] | None = None) -> tuple[Tensor, list[Tensor]]:
-        """Logits for each of `tokens`, and K and V of all so far. `past`: those of the tokens before, a tensor for each layer."""
+    def __call__(
+        self, tokens: list[int], past: list[Tensor] | None = None
+    ) -> tuple[Tensor, list[Tensor]]:
+        """Logits for each of `tokens`, and K and V of all so far.
+
+        `past`: those of the tokens before, a tensor for each layer.
+        """
         x, kept = self.embedding[tokens], []
         before = 0 if past is None else past[0].shape[2]
-        mask = torch.ones(len(tokens), before + len(tokens), dtype=torch.bool, device=self.device).tril(before)
+        mask = torch.ones(
+            len(tokens), before + len(tokens), dtype=torch.bool, device=self.device
+        ).tril(before)
         for layer, (qkv, out, up, down) in enumerate(self.layers):
-            q, k, v = (part.view(len(tokens), self.heads, self.dim).transpose(0, 1) for part in (x @ qkv).chunk(3, dim=-1))
+            q, k, v = (
+                part.view(len(tokens), self.heads, self.dim).transpose(0, 1)
+                for part in (x @ qkv).chunk(3, dim=-1)
+            )
             if past is not None:
                 k, v = torch.cat((past[layer][0], k), 1), torch.cat((past[layer][1], v), 1)
             kept.append(torch.stack((k, v)))

@@ -1,6 +1,7 @@
 """Time to first token of transformers with and without `PrefixCache`: `make demo-transformers`.
 
-One process stores a prompt. A second process opens the same folder and times the first token, cached and uncached in turn.
+One process stores a prompt. A second process opens the same folder and times the first token,
+cached and uncached in turn.
 """
 
 from __future__ import annotations
@@ -35,10 +36,17 @@ class Timer:
         self.samples[step].append((time.perf_counter() - wall, time.process_time() - cpu))
 
     def show(self) -> None:
-        medians = {step: [median(column) for column in zip(*rows, strict=True)] for step, rows in self.samples.items()}
+        medians = {
+            step: [median(column) for column in zip(*rows, strict=True)]
+            for step, rows in self.samples.items()
+        }
         print("| Step | Wall time | CPU time | Speedup: wall, CPU |\n|---|---|---|---|")
         for step, (wall, cpu) in medians.items():
-            speedup = f"{medians[UNCACHED][0] / wall:.1f}, {medians[UNCACHED][1] / cpu:.1f}" if "hit" in step else ""
+            speedup = (
+                f"{medians[UNCACHED][0] / wall:.1f}, {medians[UNCACHED][1] / cpu:.1f}"
+                if "hit" in step
+                else ""
+            )
             print(f"| {step} | {wall:.3f} s | {cpu:.3f} s | {speedup} |")
 
 
@@ -53,7 +61,9 @@ def run(folder: str, is_first: bool) -> bool:
     with timed("Load the model"):
         model = AutoModelForCausalLM.from_pretrained(MODEL, dtype=torch.float32).to(DEVICE)
     text = (Path(__file__).parents[1] / "LICENSE").read_text(encoding="utf-8")
-    inputs = AutoTokenizer.from_pretrained(MODEL)(text, return_tensors="pt", truncation=True, max_length=TOKENS).to(DEVICE)
+    inputs = AutoTokenizer.from_pretrained(MODEL)(
+        text, return_tensors="pt", truncation=True, max_length=TOKENS
+    ).to(DEVICE)
     for _ in range(ROUNDS):
         with timed("Open the cache"):
             cache = pinfold.LocalCache(ssd="10GiB", path=folder)
@@ -63,15 +73,26 @@ def run(folder: str, is_first: bool) -> bool:
             if is_first:
                 cached.generate(**inputs, max_new_tokens=1)
                 return True
-            for step, runner in ((UNCACHED, model), ("First token, SSD hit", cached), ("First token, DRAM hit", cached)):
+            for step, runner in (
+                (UNCACHED, model),
+                ("First token, SSD hit", cached),
+                ("First token, DRAM hit", cached),
+            ):
                 with timed(step):
                     runner.generate(**inputs, max_new_tokens=1).tolist()
             output = cached.generate(**inputs, max_new_tokens=16)
     is_same = torch.equal(output, model.generate(**inputs, max_new_tokens=16))
-    print(f"{MODEL}, float32, {DEVICE}, one thread, medians of {ROUNDS}, load average {os.getloadavg()[0]:.1f}")
+    print(
+        f"{MODEL}, float32, {DEVICE}, one thread, medians of {ROUNDS}, load average "
+        f"{os.getloadavg()[0]:.1f}"
+    )
     timed.samples["The process's first SSD hit"] = timed.samples["First token, SSD hit"][:1]
     timed.show()
-    print(f"{cached.cached_tokens} of {TOKENS} tokens came from the cache. The 16 greedy tokens are equal: {is_same}", flush=True)
+    print(
+        f"{cached.cached_tokens} of {TOKENS} tokens came from the cache. The 16 greedy tokens are "
+        f"equal: {is_same}",
+        flush=True,
+    )
     return is_same and cached.cached_tokens == TOKENS // 64 * 64
 
 

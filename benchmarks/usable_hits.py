@@ -1,4 +1,6 @@
-"""Usable prefix hits of a full cache with default settings, against an exact LRU and under faults. About ten minutes."""
+"""Usable prefix hits of a full cache with default settings, against an exact LRU and under faults.
+About ten minutes.
+"""
 
 from __future__ import annotations
 
@@ -8,8 +10,8 @@ from benchmarks import peers, workloads
 from benchmarks.measure import Found, Size, Table, say
 from pinfold.core.client.calls import Do
 from pinfold.core.commands import Drain
-from pinfold.job.cache_model import exact_lru, group_ids, usable_hits
-from pinfold.job.usefulness import ENGINE, EngineCluster
+from pinfold.workloads.cache_model import exact_lru, group_ids, usable_hits
+from pinfold.workloads.hit_rate import ENGINE, EngineCluster
 
 CAPACITIES = (1_000, 2_000, 5_000, 10_000, 20_000, 50_000)
 FAULT_REQUESTS = 600
@@ -17,7 +19,9 @@ FAULT_REQUESTS = 600
 
 
 def cluster_of(capacity: int, shares: Sequence[int]) -> EngineCluster:
-    return EngineCluster({f"n{at}": capacity * share // sum(shares) for at, share in enumerate(shares)}, checks=False)
+    return EngineCluster(
+        {f"n{at}": capacity * share // sum(shares) for at, share in enumerate(shares)}, checks=False
+    )
 
 
 def hit_rate(chains: workloads.Chains, capacity: int, shares: Sequence[int] = (1,)) -> float:
@@ -29,7 +33,9 @@ def hit_rate(chains: workloads.Chains, capacity: int, shares: Sequence[int] = (1
 
 
 def under_faults(chains: workloads.Chains) -> tuple[float, float]:
-    """The mean share of usable blocks left without one node of four, and the share of hot blocks that a drain keeps."""
+    """The mean share of usable blocks left without one node of four, and the share of hot blocks
+    that a drain keeps.
+    """
     cluster = cluster_of(5_000, (1, 1, 1, 1))
     for chain in chains:
         cluster.serve(chain)
@@ -51,27 +57,56 @@ def under_faults(chains: workloads.Chains) -> tuple[float, float]:
 
 def against_lru(name: str, chains: workloads.Chains) -> tuple[str, ...]:
     ids = list(map(group_ids, chains))
-    return (name, *(f"{sum(usable_hits(ids, size)) / sum(exact_lru(ids, size)):.2f}" for size in CAPACITIES))
+    return (
+        name,
+        *(f"{sum(usable_hits(ids, size)) / sum(exact_lru(ids, size)):.2f}" for size in CAPACITIES),
+    )
 
 
 def run(_size: Size) -> Found:
-    found = Found("Default settings, no shared store. Capacity is in blocks of 512 tokens, after the reserve.")
+    found = Found(
+        "Default settings, no shared store. Capacity is in blocks of 512 tokens, after the reserve."
+    )
     try:
-        talk, synthetic = (workloads.public_trace(peers.trace(f"{name}_trace.jsonl")) for name in ("conversation", "synthetic"))
+        talk, synthetic = (
+            workloads.public_trace(peers.trace(f"{name}_trace.jsonl"))
+            for name in ("conversation", "synthetic")
+        )
     except peers.Absent as absent:
         found.missing.append(str(absent))
         return found
     common, kept = under_faults(talk[:FAULT_REQUESTS])
     distinct, _ = under_faults([chain[1:] for chain in talk[:FAULT_REQUESTS]])
-    unequal = {":".join(map(str, shares)): hit_rate(talk, 5_000, shares) for shares in ((8, 4, 2, 1), (8, 1))}
+    unequal = {
+        ":".join(map(str, shares)): hit_rate(talk, 5_000, shares)
+        for shares in ((8, 4, 2, 1), (8, 1))
+    }
     rates = {size: hit_rate(talk, size) for size in (2_000, 5_000, 10_000)}
     rows = [(f"Usable hits, {size:,} blocks", f"{rate:.1%}") for size, rate in rates.items()]
-    rows += [(f"Nodes sized {name}, relative to one node", f"{rate / rates[5_000]:.2f}") for name, rate in unequal.items()]
-    rows.append(("Usable after losing one node of four, with / without a common head", f"{common:.0%} / {distinct:.0%}"))
+    rows += [
+        (f"Nodes sized {name}, relative to one node", f"{rate / rates[5_000]:.2f}")
+        for name, rate in unequal.items()
+    ]
+    rows.append(
+        (
+            "Usable after losing one node of four, with / without a common head",
+            f"{common:.0%} / {distinct:.0%}",
+        )
+    )
     rows.append(("Hot blocks kept by draining one node of four", f"{kept:.0%}"))
-    title = "Conversation trace on the real state machines in virtual time; 5,000 blocks unless stated"
+    title = (
+        "Conversation trace on the real state machines in virtual time; 5,000 blocks unless stated"
+    )
     found.tables.append(Table(title, ("Measurement", "Result"), rows))
-    streams = {"Conversation": talk, "Synthetic": synthetic, "Zipf": workloads.zipf(), "Shifting": workloads.shifting()}
-    title, head = "Hits relative to exact LRU, in the model of `pinfold plan`", ("Blocks", *(f"{size:,}" for size in CAPACITIES))
+    streams = {
+        "Conversation": talk,
+        "Synthetic": synthetic,
+        "Zipf": workloads.zipf(),
+        "Shifting": workloads.shifting(),
+    }
+    title, head = (
+        "Hits relative to exact LRU, in the model of `pinfold plan`",
+        ("Blocks", *(f"{size:,}" for size in CAPACITIES)),
+    )
     found.tables.append(Table(title, head, [against_lru(*stream) for stream in streams.items()]))
     return found

@@ -1,7 +1,9 @@
-"""The ZeroMQ wire between two processes: groups of 16 blocks of 1 MiB beside raw TCP, and small messages.
+"""The ZeroMQ wire between two processes: groups of 16 blocks of 1 MiB beside raw TCP, and small
+messages.
 
-Raw TCP and the wire move the same bytes from the same memory into the same kind of landing place, two groups in flight, an answer
-per group. The receiver keeps freed frames on its heap (`keep_frames_on_heap`). No checksums on either side: they belong to tiers.
+Raw TCP and the wire move the same bytes from the same memory into the same kind of landing place,
+two groups in flight, an answer per group. The receiver keeps freed frames on its heap
+(`keep_frames_on_heap`). No checksums on either side: they belong to tiers.
 """
 
 from __future__ import annotations
@@ -19,8 +21,8 @@ from typing import Any
 from benchmarks.measure import Found, Side, Size, Slice, compare
 from pinfold.core.ids import CopyId, NodeName, Peer
 from pinfold.core.requests import LetGo, NodeStat, Write, Written
+from pinfold.transport.buffers import keep_frames_on_heap, land
 from pinfold.transport.keys import Guests, KeyPair
-from pinfold.transport.landing import keep_frames_on_heap, land
 from pinfold.transport.zmq import ClientWire, ServerWire
 
 MIB = 1 << 20
@@ -33,7 +35,7 @@ MESSAGES_A_TRANSFER = 100
 COPY = CopyId(0, 1, 0)
 
 
-# ---- the serving process -------------------------------------------------------------------------------------
+# ---- the serving process
 
 
 def touched(size: int) -> bytearray:
@@ -57,12 +59,18 @@ def serve_raw(listener: socket.socket, target: bytearray) -> None:
 
 
 def serve(pipe: Connection, keys: tuple[KeyPair, str] | None = None, plain: bool = False) -> None:
-    """Serve the wire, and raw TCP when told to, until told to end. `keys`: ours, and that of who may come."""
+    """Serve the wire, and raw TCP when told to, until told to end.
+
+    `keys`: ours, and that of who may come.
+    """
     keep_frames_on_heap()
     target = touched(BLOCKS * MIB)
     own, guest = keys or (None, "")
     guests = Guests(lambda: {guest: "client:bench"})
-    with socket.create_server(("127.0.0.1", 0)) as listener, ServerWire(key=own, guests=guests, plain=plain) as wire:
+    with (
+        socket.create_server(("127.0.0.1", 0)) as listener,
+        ServerWire(key=own, guests=guests, plain=plain) as wire,
+    ):
         pipe.send((wire.address, listener.getsockname()))
         while True:
             for source, message in wire.poll(1_000, fds=[pipe.fileno()]):
@@ -77,7 +85,7 @@ def serve(pipe: Connection, keys: tuple[KeyPair, str] | None = None, plain: bool
                 serve_raw(listener, target)
 
 
-# ---- the asking process --------------------------------------------------------------------------------------
+# ---- the asking process
 
 
 def window(wire: ClientWire, ask: Callable[[int], None], count: int, in_flight: int) -> Slice:
@@ -111,7 +119,9 @@ def raw_groups(pipe: Connection, address: Any, blocks: list[bytes], count: int) 
 
 def run(size: Size) -> Found:
     congestion = Path("/proc/sys/net/ipv4/tcp_congestion_control").read_text().strip()
-    found = Found(f"Between two processes over loopback TCP ({congestion}); a group is 16 blocks of 1 MiB.")
+    found = Found(
+        f"Between two processes over loopback TCP ({congestion}); a group is 16 blocks of 1 MiB."
+    )
     context = multiprocessing.get_context("spawn")
     ours, theirs = context.Pipe()
     context.Process(target=serve, args=(theirs,), daemon=True).start()
@@ -124,14 +134,27 @@ def run(size: Size) -> Found:
             wire.send(server, NodeStat(Peer("client/bench"), str(number)))
 
         def group(number: int) -> None:
-            wire.send(server, Write(Peer("client/bench"), str(number), COPY, indices, checksums, tuple(blocks)))
+            wire.send(
+                server,
+                Write(Peer("client/bench"), str(number), COPY, indices, checksums, tuple(blocks)),
+            )
 
-        groups = Side("wire", "one message a block, landed", partial(window, wire, group, size.transfers, GROUPS_IN_FLIGHT))
-        raw = Side("raw TCP", "received in place", partial(raw_groups, ours, raw_address, blocks, size.transfers))
+        groups = Side(
+            "wire",
+            "one message a block, landed",
+            partial(window, wire, group, size.transfers, GROUPS_IN_FLIGHT),
+        )
+        raw = Side(
+            "raw TCP",
+            "received in place",
+            partial(raw_groups, ours, raw_address, blocks, size.transfers),
+        )
         found.lines.append(compare("groups", groups, raw, size.rounds))
         messages = size.transfers * MESSAGES_A_TRANSFER
         for in_flight, count in ((MESSAGES_IN_FLIGHT, messages), (1, messages // 10)):
             small = Side("wire", "answered", partial(window, wire, stat, count, in_flight))
-            found.lines.append(compare(f"small messages, {in_flight} under way", small, None, size.rounds))
+            found.lines.append(
+                compare(f"small messages, {in_flight} under way", small, None, size.rounds)
+            )
     ours.send("end")
     return found

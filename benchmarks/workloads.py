@@ -13,7 +13,11 @@ BLOCK_TOKENS = 512
 
 def public_trace(path: Path) -> Chains:
     lines = map(json.loads, path.read_text().splitlines())
-    return [chain for line in lines if (chain := line["hash_ids"][: line["input_length"] // BLOCK_TOKENS])]
+    return [
+        chain
+        for line in lines
+        if (chain := line["hash_ids"][: line["input_length"] // BLOCK_TOKENS])
+    ]
 
 
 def _document(number: int) -> list[int]:
@@ -21,13 +25,26 @@ def _document(number: int) -> list[int]:
     return [number * 32 + at for at in range(4 + number * 7 % 25)]
 
 
-def zipf(requests: int = 12_000, documents: int = 20_000, exponent: float = 0.9, seed: int = 1) -> Chains:
+def zipf(
+    requests: int = 12_000, documents: int = 20_000, exponent: float = 0.9, seed: int = 1
+) -> Chains:
     """Independent requests for documents with Zipf popularity."""
     weights = list(accumulate((rank + 1) ** -exponent for rank in range(documents)))
-    return list(map(_document, Random(seed).choices(range(documents), cum_weights=weights, k=requests)))
+    return list(
+        map(_document, Random(seed).choices(range(documents), cum_weights=weights, k=requests))
+    )
 
 
-def shifting(requests: int = 12_000, documents: int = 1_000, phases: int = 8, exponent: float = 0.6, seed: int = 1) -> Chains:
+def shifting(
+    requests: int = 12_000,
+    documents: int = 1_000,
+    phases: int = 8,
+    exponent: float = 0.6,
+    seed: int = 1,
+) -> Chains:
     """A working set that is replaced completely at the start of each phase."""
     chains = zipf(requests, documents, exponent, seed)
-    return [[block + at * phases // requests * documents * 32 for block in chain] for at, chain in enumerate(chains)]
+    return [
+        [block + at * phases // requests * documents * 32 for block in chain]
+        for at, chain in enumerate(chains)
+    ]

@@ -1,19 +1,33 @@
-"""Responses from the directory to clients. Each carries the revision at which it was true, so that histories can be checked.
+"""Responses from the directory to clients. Each carries the revision at which it was true, so that
+histories can be checked.
 
-`Answered` completes a command and is replayed unchanged for a duplicate. `Told` completes a query or session call. Either may
-contain `Refused`.
+`Answered` completes a command and is replayed unchanged for a duplicate. `Told` completes a query
+or session call. Either may contain `Refused`.
 """
 
 from __future__ import annotations
 
 from attrs import define
 
-from .commands import Spec
-from .errors import Refusal
-from .ids import Cause, CopyId, GroupId, HoldId, HoldKind, NodeName, Peer, Reason, Role, SessionId, State, Tier
-from .limits import TenantLimits
-from .plain import added
-from .reports import Symptom, TierFill
+from pinfold.core.commands import Spec
+from pinfold.core.errors import Refusal
+from pinfold.core.ids import (
+    Cause,
+    CopyId,
+    GroupId,
+    HoldId,
+    HoldKind,
+    NodeName,
+    Peer,
+    Reason,
+    Role,
+    SessionId,
+    State,
+    Tier,
+)
+from pinfold.core.limits import TenantLimits
+from pinfold.core.plain import added
+from pinfold.core.reports import Symptom, TierFill
 
 
 @define
@@ -28,7 +42,10 @@ class Replica:
 
 @define
 class Route:
-    """The location of a readable copy. If it is stale, `node` responds `StaleCopy`. An empty `address` means a shared store."""
+    """The location of a readable copy.
+
+    If it is stale, `node` responds `StaleCopy`. An empty `address` means a shared store.
+    """
 
     group: GroupId
     copy: CopyId
@@ -73,7 +90,10 @@ class Joined:
 
 @define
 class Exists:
-    """The group already exists. `hold` is the caller's pin on the copy of `route`, if one was requested."""
+    """The group already exists.
+
+    `hold` is the caller's pin on the copy of `route`, if one was requested.
+    """
 
     group: GroupId
     route: Route
@@ -93,8 +113,12 @@ class Pinned:
 
 @define
 class PrefixPinned:
-    """`routes[i]` is pinned by `holds[i]`. The IDs count up from `hold`, and `Unpin(hold, len(routes))` releases them all. A
-    prefix stops at the first group that cannot be pinned. Without `prefix`, `others` lists those groups and the reasons."""
+    """`routes[i]` is pinned by `holds[i]`.
+
+    The IDs count up from `hold`, and `Unpin(hold, len(routes))` releases them all. A prefix stops
+    at the first group that cannot be pinned. Without `prefix`, `others` lists those groups and the
+    reasons.
+    """
 
     routes: tuple[Route, ...]
     hold: HoldId
@@ -127,7 +151,10 @@ class Released:
 
 @define
 class MoveAccepted:
-    """A migration was accepted with ID `move`. `done` is true if an existing copy at the target took over without a transfer."""
+    """A migration was accepted with ID `move`.
+
+    `done` is true if an existing copy at the target took over without a transfer.
+    """
 
     group: GroupId
     move: CopyId
@@ -226,10 +253,25 @@ class Refused:
 
 
 ItemAnswer = (
-    Created | Joined | Exists | Pinned | PrefixPinned | Referred | Released | MoveAccepted | MoveCancelled | ReplicaAccepted
-    | ReplicaDropped | EvictAccepted | RequestReleased | DrainAccepted | PurgeAccepted | CommandCancelled
-    | LimitsSet | Refused
-)  # fmt: skip
+    Created
+    | Joined
+    | Exists
+    | Pinned
+    | PrefixPinned
+    | Referred
+    | Released
+    | MoveAccepted
+    | MoveCancelled
+    | ReplicaAccepted
+    | ReplicaDropped
+    | EvictAccepted
+    | RequestReleased
+    | DrainAccepted
+    | PurgeAccepted
+    | CommandCancelled
+    | LimitsSet
+    | Refused
+)
 
 
 @define
@@ -240,7 +282,10 @@ class BatchAnswer:
 
 @define
 class Answered:
-    """The response to command `sequence`. Admission refusals (`Early`, `WindowFull`, `Overloaded`) leave the number unused."""
+    """The response to command `sequence`.
+
+    Admission refusals (`Early`, `WindowFull`, `Overloaded`) leave the number unused.
+    """
 
     shard: int
     term: int
@@ -249,12 +294,15 @@ class Answered:
     answer: ItemAnswer | BatchAnswer
 
 
-# ---- queries and session calls -------------------------------------------------------------------------------
+# ---- queries and session calls
 
 
 @define
 class SessionOpened:
-    """A new session, with sequence numbers from 1. `holds` lists its name's existing holds, up to `directory.holds_told_max`."""
+    """A new session, with sequence numbers from 1.
+
+    `holds` lists its name's existing holds, up to `directory.holds_told_max`.
+    """
 
     session: SessionId
     lease_ms: int
@@ -263,7 +311,10 @@ class SessionOpened:
 
 @define
 class SessionTaken:
-    """The name already has sessions, the newest being `session`. To replace them, open again with that ID in `over`."""
+    """The name already has sessions, the newest being `session`.
+
+    To replace them, open again with that ID in `over`.
+    """
 
     session: SessionId
 
@@ -273,7 +324,9 @@ class KeptAlive:
     session: SessionId
     lease_ms: int
     lost: tuple[HoldId, ...]
-    """Holds of this session that have ended as LOST; their records stay until they are released or the session ends."""
+    """Holds of this session that have ended as LOST; their records stay until they are released or
+    the session ends.
+    """
 
 
 @define
@@ -284,7 +337,10 @@ class SessionClosed:
 
 @define
 class Missing:
-    """A group that is not readable. `state` is its `State`, or -1 if it is unknown. `reason` explains why it has no copy."""
+    """A group that is not readable.
+
+    `state` is its `State`, or -1 if it is unknown. `reason` explains why it has no copy.
+    """
 
     group: GroupId
     state: int
@@ -293,7 +349,9 @@ class Missing:
 
 @define
 class Located:
-    """Routes of the readable prefix and the group that ended it; without `prefix`, all readable and all missing groups."""
+    """Routes of the readable prefix and the group that ended it; without `prefix`, all readable and
+    all missing groups.
+    """
 
     routes: tuple[Route, ...]
     missing: tuple[Missing, ...]
@@ -380,7 +438,10 @@ class GroupLine:
 
 @define
 class Listed:
-    """One page of groups, possibly empty. While `more` is true, pass `last` as `after` to get the next page."""
+    """One page of groups, possibly empty.
+
+    While `more` is true, pass `last` as `after` to get the next page.
+    """
 
     groups: tuple[GroupLine, ...]
     more: bool
@@ -419,7 +480,10 @@ class Holder:
 
 @define
 class HotChain:
-    """A frequently read chain of `groups` groups. `reads_per_s` and `nodes` are those of its first group, `head`."""
+    """A frequently read chain of `groups` groups.
+
+    `reads_per_s` and `nodes` are those of its first group, `head`.
+    """
 
     head: GroupId
     tenant: str
@@ -432,8 +496,11 @@ class HotChain:
 
 @define
 class StatusReport:
-    """Cluster status. `counters` are (name, value) pairs sorted by name, such as applied commands, refusals and evictions. Names
-    with a slash are latency histograms (`loops/figures.py`)."""
+    """Cluster status.
+
+    `counters` are (name, value) pairs sorted by name, such as applied commands, refusals and
+    evictions. Names with a slash are latency histograms (`pinfold/loops/stats.py`).
+    """
 
     nodes: tuple[NodeLine, ...]
     sessions: int
@@ -456,16 +523,28 @@ class StatusReport:
 
 @define
 class Explained:
-    """The result of a dry run. `refusal` is None if the command would be accepted. `steps` describes each check in order."""
+    """The result of a dry run.
+
+    `refusal` is None if the command would be accepted. `steps` describes each check in order.
+    """
 
     refusal: Refusal | None
     steps: tuple[str, ...]
 
 
 QueryAnswer = (
-    SessionOpened | SessionTaken | KeptAlive | SessionClosed | Located | Awaited | Described | Listed | StatusReport
-    | Explained | Refused
-)  # fmt: skip
+    SessionOpened
+    | SessionTaken
+    | KeptAlive
+    | SessionClosed
+    | Located
+    | Awaited
+    | Described
+    | Listed
+    | StatusReport
+    | Explained
+    | Refused
+)
 
 
 @define

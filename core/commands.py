@@ -1,24 +1,40 @@
 """Requests from clients to the directory.
 
-**Commands** change state. Each is sent in a numbered `Command` and applied exactly once, in order per session (rule 1).
-**Session calls** open, renew and close a session's lease. Their token makes them idempotent.
-**Queries** change nothing and can be retried freely. Their token is returned with the response.
+**Commands** change state. Each is sent in a numbered `Command` and applied exactly once, in order
+per session (rule 1). **Session calls** open, renew and close a session's lease. Their token makes
+them idempotent. **Queries** change nothing and can be retried freely. Their token is returned with
+the response.
 """
 
 from __future__ import annotations
 
 from attrs import define
 
-from .ids import NO_COPY, SLOT_BYTES, Cause, CopyId, GroupId, HoldId, Key, MovePolicy, NodeName, Peer, SessionId, Tier, slots_of
-from .plain import added
+from pinfold.core.ids import (
+    NO_COPY,
+    SLOT_BYTES,
+    Cause,
+    CopyId,
+    GroupId,
+    HoldId,
+    Key,
+    MovePolicy,
+    NodeName,
+    Peer,
+    SessionId,
+    Tier,
+    slots_of,
+)
+from pinfold.core.plain import added
 
 
 @define
 class Spec:
-    """The immutable description of a group. `sizes` are bytes per block, and `block_ids` are in prefix order.
+    """The immutable description of a group. `sizes` are bytes per block, and `block_ids` are in
+    prefix order.
 
-    `parent` is advisory (eviction prefers leaves). `recompute_cost` and `priority` affect only eviction policies. `checksum`
-    names the block checksum algorithm.
+    `parent` is advisory (eviction prefers leaves). `recompute_cost` and `priority` affect only
+    eviction policies. `checksum` names the block checksum algorithm.
     """
 
     group: GroupId
@@ -44,17 +60,19 @@ class Spec:
         return -(-sizes[0] // SLOT_BYTES) if len(sizes) == 1 else slots_of(sizes)
 
 
-# ---- commands ------------------------------------------------------------------------------------------------
+# ---- commands
 
 
 @define
 class Create:
-    """Reserve capacity for a new copy and become its only writer. Returns `Created`, `Joined` or `Exists`.
+    """Reserve capacity for a new copy and become its only writer. Returns `Created`, `Joined` or
+    `Exists`.
 
-    `node` and `tier` are preferences; an empty `node` leaves it to the placement policy. `write_ms` is the write timeout, and
-    `pin` also pins the copy. With a `promise` token, the caller is notified as by `Await` when the write completes or fails.
-    `avoid` names a node that the caller could not write to: another with free capacity is chosen, and this session's write of the
-    group on that node is aborted.
+    `node` and `tier` are preferences; an empty `node` leaves it to the placement policy. `write_ms`
+    is the write timeout, and `pin` also pins the copy. With a `promise` token, the caller is
+    notified as by `Await` when the write completes or fails. `avoid` names a node that the caller
+    could not write to: another with free capacity is chosen, and this session's write of the group
+    on that node is aborted.
     """
 
     spec: Spec
@@ -66,18 +84,23 @@ class Create:
     promise: str = ""
     avoid: NodeName = NodeName("")
     wait: bool = added(False)
-    """The directory may evict for this group and delay its response until the space is free, instead of refusing `NoSpace`."""
+    """The directory may evict for this group and delay its response until the space is free,
+    instead of refusing `NoSpace`.
+    """
     host: str = added("")
     """The writer's host, whose nodes placement prefers."""
     beside: GroupId | None = added(None)
     """A group whose node placement prefers, if the spec has no parent."""
     unreachable: tuple[NodeName, ...] = added(())
-    """Nodes that the writer cannot reach, or only slowly. They are chosen only if no other has space."""
+    """Nodes that the writer cannot reach, or only slowly. They are chosen only if no other has
+    space.
+    """
 
 
 @define
 class Pin:
-    """Keep a copy on record (a guard, not a pin, protects access to its memory). `copy` NO_COPY selects any readable copy.
+    """Keep a copy on record (a guard, not a pin, protects access to its memory). `copy` NO_COPY
+    selects any readable copy.
 
     `near` is the preferred node to read from. Returns `Pinned`.
     """
@@ -91,8 +114,9 @@ class Pin:
 
 @define
 class PinPrefix:
-    """Pin the longest readable prefix in one commit, or without `prefix` every group that can be pinned. Returns `PrefixPinned`,
-    which may be empty."""
+    """Pin the longest readable prefix in one commit, or without `prefix` every group that can be
+    pinned. Returns `PrefixPinned`, which may be empty.
+    """
 
     groups: tuple[GroupId, ...]
     request: str = ""
@@ -104,7 +128,10 @@ class PinPrefix:
 
 @define
 class Unpin:
-    """Release a pin, or `parts` consecutive pins of a `PinPrefix` starting at `hold`. Returns `Released`."""
+    """Release a pin, or `parts` consecutive pins of a `PinPrefix` starting at `hold`.
+
+    Returns `Released`.
+    """
 
     hold: HoldId
     parts: int = 1
@@ -127,7 +154,8 @@ class Unref:
 
 @define
 class Move:
-    """Migrate the authoritative copy to `target`, a node or shared store. Returns `MoveAccepted`; `Await` reports completion.
+    """Migrate the authoritative copy to `target`, a node or shared store. Returns `MoveAccepted`;
+    `Await` reports completion.
 
     An `expected_epoch` of 0 matches any epoch. A `deadline_ms` of 0 uses the configured deadline.
     """
@@ -142,7 +170,10 @@ class Move:
 
 @define
 class CancelMove:
-    """Cancel migration `move` (the target's copy ID). The source stays authoritative. Returns `MoveCancelled`."""
+    """Cancel migration `move` (the target's copy ID).
+
+    The source stays authoritative. Returns `MoveCancelled`.
+    """
 
     group: GroupId
     move: CopyId
@@ -150,7 +181,10 @@ class CancelMove:
 
 @define
 class Replicate:
-    """Create a read replica on `target`, or if empty on a node that the directory chooses. Returns `ReplicaAccepted`."""
+    """Create a read replica on `target`, or if empty on a node that the directory chooses.
+
+    Returns `ReplicaAccepted`.
+    """
 
     group: GroupId
     target: NodeName
@@ -169,7 +203,11 @@ class DropReplica:
 
 @define
 class Evict:
-    """Evict a group. With `wait`, a write or holds defer it, and new holds are refused `Leaving`. Returns `EvictAccepted`."""
+    """Evict a group.
+
+    With `wait`, a write or holds defer it, and new holds are refused `Leaving`. Returns
+    `EvictAccepted`.
+    """
 
     group: GroupId
     expected_epoch: int = 0
@@ -193,8 +231,11 @@ class Drain:
 
 @define
 class Purge:
-    """Evict all groups of `tenant`, or of its `model`. Groups that are held, being written or on an unreachable node are deleted
-    when that ends. New groups are refused `Leaving` until all are marked for eviction. Returns `PurgeAccepted`."""
+    """Evict all groups of `tenant`, or of its `model`.
+
+    Groups that are held, being written or on an unreachable node are deleted when that ends. New
+    groups are refused `Leaving` until all are marked for eviction. Returns `PurgeAccepted`.
+    """
 
     tenant: str
     model: str = ""
@@ -204,7 +245,10 @@ class Purge:
 
 @define
 class SetLimits:
-    """Change a tenant's `TenantLimits`. None keeps a limit, and 0 or "" removes it. Returns `LimitsSet`."""
+    """Change a tenant's `TenantLimits`.
+
+    None keeps a limit, and 0 or "" removes it. Returns `LimitsSet`.
+    """
 
     tenant: str
     read_bytes_per_s: int | None = None
@@ -217,7 +261,9 @@ class SetLimits:
 
 @define
 class Cancel:
-    """Sent with another command's sequence number: returns that command's result, or ensures that it is never applied."""
+    """Sent with another command's sequence number: returns that command's result, or ensures that
+    it is never applied.
+    """
 
 
 Body = (
@@ -242,14 +288,19 @@ Body = (
 
 @define
 class Batch:
-    """Up to `directory.batch_items` commands with one sequence number and one commit, applied in order with one result each."""
+    """Up to `directory.batch_items` commands with one sequence number and one commit, applied in
+    order with one result each.
+    """
 
     items: tuple[Body, ...]
 
 
 @define
 class Command:
-    """Command `sequence` of `session`. `low` is the lowest unanswered sequence number (rule 1). `trace` is for diagnostics."""
+    """Command `sequence` of `session`.
+
+    `low` is the lowest unanswered sequence number (rule 1). `trace` is for diagnostics.
+    """
 
     client: Peer
     session: SessionId
@@ -259,15 +310,16 @@ class Command:
     trace: str = ""
 
 
-# ---- session calls -------------------------------------------------------------------------------------------
+# ---- session calls
 
 
 @define
 class OpenSession:
-    """Open a session with a lease of `lease_ms`. Repeating a client's token returns the same session.
+    """Open a session with a lease of `lease_ms`. Repeating a client's token returns the same
+    session.
 
-    Sessions with the same `name` share their holds. Those with IDs up to `over` are closed, unless `join` is set. Returns
-    `SessionOpened`, or `SessionTaken` if a newer session has the name.
+    Sessions with the same `name` share their holds. Those with IDs up to `over` are closed, unless
+    `join` is set. Returns `SessionOpened`, or `SessionTaken` if a newer session has the name.
     """
 
     client: Peer
@@ -295,12 +347,13 @@ class CloseSession:
     everything: bool = False
 
 
-# ---- queries -------------------------------------------------------------------------------------------------
+# ---- queries
 
 
 @define
 class Locate:
-    """Look up the routes of groups; with `prefix`, only of the longest readable prefix. Returns `Located`.
+    """Look up the routes of groups; with `prefix`, only of the longest readable prefix. Returns
+    `Located`.
 
     If `touch` is false, the lookup does not count as an access.
     """
@@ -312,17 +365,22 @@ class Locate:
     touch: bool = True
     near: NodeName = NodeName("")
     chain: bool = added(False)
-    """The groups are one request's prefix chain, which the eviction policy and the usable hit rate count as such."""
+    """The groups are one request's prefix chain, which the eviction policy and the usable hit rate
+    count as such.
+    """
     prefetch: bool = added(False)
-    """Start loading every group found into memory. A `chain` lookup does so for its usable prefix."""
+    """Start loading every group found into memory. A `chain` lookup does so for its usable
+    prefix.
+    """
 
 
 @define
 class Await:
     """Wait for a condition, up to `timeout_ms`. Returns `Awaited`.
 
-    `want` is `"readable"` (the group, or `copy` if given), `"settled"` (migration `copy` has ended), `"gone"` (the group's record
-    is deleted), `"drained"` (`node` is empty) or `"purged"` (the purge named in `node` has deleted all its data).
+    `want` is `"readable"` (the group, or `copy` if given), `"settled"` (migration `copy` has
+    ended), `"gone"` (the group's record is deleted), `"drained"` (`node` is empty) or `"purged"`
+    (the purge named in `node` has deleted all its data).
     """
 
     client: Peer
@@ -345,7 +403,8 @@ class Describe:
 
 @define
 class ListGroups:
-    """List a page of groups after `after`, in ID order. Filters match exactly, and "" matches all. Returns `Listed`.
+    """List a page of groups after `after`, in ID order. Filters match exactly, and "" matches all.
+    Returns `Listed`.
 
     The `block` and `request` filters use indexes.
     """
@@ -373,7 +432,10 @@ class Status:
 
 @define
 class Explain:
-    """Dry-run a command to find the check, transition and holder that would refuse it. Returns `Explained`."""
+    """Dry-run a command to find the check, transition and holder that would refuse it.
+
+    Returns `Explained`.
+    """
 
     client: Peer
     token: str

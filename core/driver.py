@@ -1,11 +1,13 @@
-"""The driver executes a state machine's effects in order on injected ports. It has no clock, thread or socket.
+"""The driver executes a state machine's effects in order on injected ports. It has no clock, thread
+or socket.
 
     driver = Driver(machine, store=store, wire=wire, bytework=tiers)
     driver.handle(event, now)      # step; outputs are buffered
     driver.flush()                 # one commit for all buffered steps, then their outputs in order
 
-Calling `handle` several times before `flush` gives group commit (rule 10). If a commit's outcome is unknown, or it fails
-`COMMIT_TRIES` times, `TermEnded` is raised and no output is sent. Start a new state machine from the metadata store.
+Calling `handle` several times before `flush` gives group commit (rule 10). If a commit's outcome is
+unknown, or it fails `COMMIT_TRIES` times, `TermEnded` is raised and no output is sent. Start a new
+state machine from the metadata store.
 """
 
 from __future__ import annotations
@@ -14,8 +16,8 @@ from collections.abc import Iterable, Sequence
 from enum import IntEnum
 from typing import Any, Protocol
 
-from .effects import Ready, Reply, Send, Transfer, Write
-from .errors import PinfoldError, WorldError
+from pinfold.core.effects import Ready, Reply, Send, Transfer, Write
+from pinfold.core.errors import PinfoldError, WorldError
 
 
 class Outcome(IntEnum):
@@ -38,7 +40,10 @@ class Store(Protocol):
 
 
 class Wire(Protocol):
-    """The transport port. It may lose messages, but never blocks and never raises for an unreachable peer."""
+    """The transport port.
+
+    It may lose messages, but never blocks and never raises for an unreachable peer.
+    """
 
     def send(self, target: str, message: Any) -> None: ...
 
@@ -60,8 +65,9 @@ class Machine(Protocol):
 
 
 class TermEnded(PinfoldError):
-    """A commit failed repeatedly or its outcome is unknown, so the state machine must be restarted from the metadata store.
-    `definite` is true if the commit was certainly not applied."""
+    """A commit failed repeatedly or its outcome is unknown, so the state machine must be restarted
+    from the metadata store. `definite` is true if the commit was certainly not applied.
+    """
 
     exit_code = 3
 
@@ -71,15 +77,23 @@ class TermEnded(PinfoldError):
 
 
 class Driver:
-    """Runs one state machine. `replies` defaults to the transport, because the callers of a directory or node are peers."""
+    """Runs one state machine.
+
+    `replies` defaults to the transport, because the callers of a directory or node are peers.
+    """
 
     COMMIT_TRIES = 3
     """Attempts of a commit that was definitely not applied, before the term ends."""
 
     def __init__(
-        self, machine: Machine, *, store: Store | None = None, wire: Wire, bytework: ByteWork | None = None,
+        self,
+        machine: Machine,
+        *,
+        store: Store | None = None,
+        wire: Wire,
+        bytework: ByteWork | None = None,
         replies: Replies | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.machine = machine
         self.alarm: int | None = None
         self._store = store
@@ -89,7 +103,10 @@ class Driver:
         self._held: list[Ready] = []
 
     def handle(self, event: Any, now: int) -> Ready:
-        """Step the state machine and buffer its outputs until `flush`. Returns the `Ready` for inspection."""
+        """Step the state machine and buffer its outputs until `flush`.
+
+        Returns the `Ready` for inspection.
+        """
         ready = self.machine.step(event, now)
         self.hold(ready)
         return ready
@@ -127,9 +144,14 @@ class Driver:
         if outcome is Outcome.DONE:
             return
         definite = outcome is Outcome.NOT_DONE
-        raise TermEnded(f"a commit of {len(writes)} writes ended {outcome.name}; the term has ended", definite=definite)
+        raise TermEnded(
+            f"a commit of {len(writes)} writes ended {outcome.name}; the term has ended",
+            definite=definite,
+        )
 
-    def _run(self, send: Iterable[Send], transfer: Iterable[Transfer], reply: Iterable[Reply]) -> None:
+    def _run(
+        self, send: Iterable[Send], transfer: Iterable[Transfer], reply: Iterable[Reply]
+    ) -> None:
         for message in send:
             self._wire.send(message.target, message.message)
         for work in transfer:

@@ -1,7 +1,8 @@
 """Effects: the outputs of the state machines, and `Ready`, which defines their order.
 
-`step(event, now)` returns a `Ready`, which `core/driver.py` executes field by field, top to bottom. Each storage I/O effect
-carries a `job` number that is returned in its completion event (`core/events.py`).
+`step(event, now)` returns a `Ready`, which `core/driver.py` executes field by field, top to bottom.
+Each storage I/O effect carries a `job` number that is returned in its completion event
+(`core/events.py`).
 """
 
 from __future__ import annotations
@@ -10,11 +11,11 @@ from typing import Any, Final
 
 from attrs import define
 
-from .commands import Spec
-from .ids import CopyId, NodeName, Peer, Runs, Tier
-from .requests import Payload
+from pinfold.core.commands import Spec
+from pinfold.core.ids import CopyId, NodeName, Peer, Runs, Tier
+from pinfold.core.requests import Payload
 
-# ---- persist -------------------------------------------------------------------------------------------------
+# ---- persist
 
 META: Final = "meta"
 GROUPS: Final = "groups"
@@ -28,20 +29,36 @@ MARKS: Final = "marks"
 RESTORED: Final = "restored"
 PURGES: Final = "purges"
 TENANTS: Final = "tenants"
-TABLES: Final = (META, GROUPS, HOLDS, SESSIONS, ANSWERS, NODES, SESSION_LEASES, NODE_LEASES, MARKS, RESTORED, PURGES, TENANTS)
+TABLES: Final = (
+    META,
+    GROUPS,
+    HOLDS,
+    SESSIONS,
+    ANSWERS,
+    NODES,
+    SESSION_LEASES,
+    NODE_LEASES,
+    MARKS,
+    RESTORED,
+    PURGES,
+    TENANTS,
+)
 
 Write = tuple[str, Any, Any]
-"""`(table, key, record)`: put `record` (an attrs record, or a tuple of plain values) under `key` (str, bytes, int or a tuple of
-int); record None deletes. Later writes of one commit win over earlier ones to the same key."""
+"""`(table, key, record)`: put `record` (an attrs record, or a tuple of plain values) under `key`
+(str, bytes, int or a tuple of int); record None deletes. Later writes of one commit win over
+earlier ones to the same key.
+"""
 
 
-# ---- byte work at a node -------------------------------------------------------------------------------------
+# ---- byte work at a node
 
 
 @define
 class Instance:
-    """Where a copy's bytes are inside a node: `slots` in a slab tier, () in tiers that name files by copy id. `place` is the
-    store's name for REMOTE tiers, else ""."""
+    """Where a copy's bytes are inside a node: `slots` in a slab tier, () in tiers that name files
+    by copy id. `place` is the store's name for REMOTE tiers, else "".
+    """
 
     copy: CopyId
     tier: Tier
@@ -63,8 +80,11 @@ class StoreBlocks:
 
 @define
 class VerifyInstance:
-    """Reread every block and compute the manifest hash. File tiers publish the instance durably if it equals `manifest`. Ends in
-    `InstanceVerified`, or `WorkFailed` (CORRUPT on a mismatch)."""
+    """Reread every block and compute the manifest hash.
+
+    File tiers publish the instance durably if it equals `manifest`. Ends in `InstanceVerified`, or
+    `WorkFailed` (CORRUPT on a mismatch).
+    """
 
     job: int
     instance: Instance
@@ -84,8 +104,10 @@ class LoadBlocks:
 
 @define
 class CloneInstance:
-    """Make `target` from `source` (other tier, or another copy id when a store is involved), verified against `manifest`
-    and, in file tiers, published durably. Ends in `InstanceCloned` or `WorkFailed`."""
+    """Make `target` from `source` (other tier, or another copy id when a store is involved),
+    verified against `manifest` and, in file tiers, published durably. Ends in `InstanceCloned` or
+    `WorkFailed`.
+    """
 
     job: int
     source: Instance
@@ -96,33 +118,44 @@ class CloneInstance:
 
 @define
 class ReleaseInstance:
-    """Delete an instance, which must have no remaining readers or writers. Releasing a missing instance succeeds. Ends in
-    `InstanceReleased` or `WorkFailed`."""
+    """Delete an instance, which must have no remaining readers or writers.
+
+    Releasing a missing instance succeeds. Ends in `InstanceReleased` or `WorkFailed`.
+    """
 
     job: int
     instance: Instance
     term: int = 0
-    """For an object of a shared store, the term that ordered it. The object stays if a later term has fenced the store."""
+    """For an object of a shared store, the term that ordered it. The object stays if a later term
+    has fenced the store.
+    """
 
 
 @define
 class ListStore:
-    """List the objects of a shared store. Those in `sought` are also looked up by name, and their headers are read. Ends in
-    `StoreListed` or `WorkFailed`."""
+    """List the objects of a shared store.
+
+    Those in `sought` are also looked up by name, and their headers are read. Ends in `StoreListed`
+    or `WorkFailed`.
+    """
 
     job: int
     store: NodeName
     sought: tuple[CopyId, ...] = ()
     fence: tuple[int, int] | None = None
-    """A shard and term. Before the listing, that shard's releases of earlier terms must have finished or been disabled."""
+    """A shard and term. Before the listing, that shard's releases of earlier terms must have
+    finished or been disabled.
+    """
     page: int = 0
-    """The page to list, from 1. A store may always return the whole listing instead, and must for 0."""
+    """The page to list, from 1. A store may always return the whole listing instead, and must for
+    0.
+    """
 
 
 Transfer = StoreBlocks | VerifyInstance | LoadBlocks | CloneInstance | ReleaseInstance | ListStore
 
 
-# ---- what leaves ---------------------------------------------------------------------------------------------
+# ---- what leaves
 
 
 @define
@@ -146,7 +179,9 @@ class Ready:
     """The effects of one step, in execution order."""
 
     persist: tuple[Write, ...] = ()
-    """Writes to commit atomically and durably, after those of earlier steps and before any effect below (DUR-1)."""
+    """Writes to commit atomically and durably, after those of earlier steps and before any effect
+    below (DUR-1).
+    """
 
     send: tuple[Send, ...] = ()
     """Messages to other state machines, in order. Safety does not depend on their delivery."""

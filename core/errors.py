@@ -6,8 +6,8 @@
     |-- WorldError           disk full, device lost, store damaged, peer unreachable
     `-- InvariantViolation   a bug in pinfold; carries the group's history
 
-State machines return a `Refusal` as a value and never raise it. `REFUSALS` lists every reason with its retry rule and
-command-line exit code.
+State machines return a `Refusal` as a value and never raise it. `REFUSALS` lists every reason with
+its retry rule and command-line exit code.
 """
 
 from __future__ import annotations
@@ -19,7 +19,9 @@ from attrs import define
 
 
 class Retry(IntEnum):
-    """Whether a refused request can be retried: never, with the same sequence number, or later as a new request."""
+    """Whether a refused request can be retried: never, with the same sequence number, or later as a
+    new request.
+    """
 
     NEVER = 0
     SAME_ID = 1
@@ -28,7 +30,9 @@ class Retry(IntEnum):
 
 @define(frozen=True)
 class ReasonInfo:
-    """The contract of a refusal reason: whether the call certainly had no effect, retry rule, exit code and description."""
+    """The contract of a refusal reason: whether the call certainly had no effect, retry rule, exit
+    code and description.
+    """
 
     definite: bool
     retry: Retry
@@ -40,11 +44,17 @@ _N, _S, _A = Retry.NEVER, Retry.SAME_ID, Retry.AFTER
 
 REFUSALS: Final[dict[str, ReasonInfo]] = {
     # at the door: the number is not used up
-    "Early": ReasonInfo(True, _S, 1, "an earlier sequence number of this session has not been applied yet"),
+    "Early": ReasonInfo(
+        True, _S, 1, "an earlier sequence number of this session has not been applied yet"
+    ),
     "WindowFull": ReasonInfo(True, _S, 1, "the session has too many unacknowledged commands"),
     "Overloaded": ReasonInfo(True, _S, 1, "a configured load limit was reached; retry later"),
-    "SessionEnded": ReasonInfo(False, _N, 5, "the session is closed or has expired; its holds were released"),
-    "SequenceConflict": ReasonInfo(True, _N, 5, "this sequence number was already used for another command"),
+    "SessionEnded": ReasonInfo(
+        False, _N, 5, "the session is closed or has expired; its holds were released"
+    ),
+    "SequenceConflict": ReasonInfo(
+        True, _N, 5, "this sequence number was already used for another command"
+    ),
     "TooLarge": ReasonInfo(True, _N, 2, "the request exceeds a size limit"),
     "WrongShard": ReasonInfo(True, _N, 5, "the group or session belongs to another shard"),
     "BadRequest": ReasonInfo(True, _N, 2, "the request is invalid"),
@@ -58,7 +68,9 @@ REFUSALS: Final[dict[str, ReasonInfo]] = {
     "Referenced": ReasonInfo(True, _A, 1, "the group is referenced"),
     "LastReadable": ReasonInfo(True, _N, 1, "this is the last readable copy of a referenced group"),
     "TooManyHolds": ReasonInfo(True, _A, 1, "the session has reached its limit of holds"),
-    "TooManyRecords": ReasonInfo(True, _A, 1, "the directory has reached its limit of groups or purges"),
+    "TooManyRecords": ReasonInfo(
+        True, _A, 1, "the directory has reached its limit of groups or purges"
+    ),
     # groups and copies
     "UnknownGroup": ReasonInfo(True, _N, 6, "no such group"),
     "NotSealed": ReasonInfo(True, _A, 1, "the group is still being written"),
@@ -71,15 +83,25 @@ REFUSALS: Final[dict[str, ReasonInfo]] = {
     "MoveTooSoon": ReasonInfo(True, _A, 1, "the group is in backoff after a failed migration"),
     "AlreadyThere": ReasonInfo(True, _N, 6, "the target already has a copy"),
     "AlreadyEvicting": ReasonInfo(True, _N, 6, "the group is being evicted"),
-    "Recompute": ReasonInfo(True, _N, 1, "the group is migrating and the caller prefers to recompute"),
-    "LayoutMismatch": ReasonInfo(True, _N, 2, "the group exists with a different key, block sizes or checksum algorithm"),
+    "Recompute": ReasonInfo(
+        True, _N, 1, "the group is migrating and the caller prefers to recompute"
+    ),
+    "LayoutMismatch": ReasonInfo(
+        True, _N, 2, "the group exists with a different key, block sizes or checksum algorithm"
+    ),
     "ManifestMismatch": ReasonInfo(True, _N, 1, "the data does not match the manifest"),
     # places
     "NoSpace": ReasonInfo(True, _A, 1, "no free capacity; eviction has started"),
     "UnknownNode": ReasonInfo(True, _N, 6, "no such node or store is registered"),
-    "NodeNotReady": ReasonInfo(True, _A, 1, "the node is unreachable, is draining or has not sent its inventory yet"),
-    "Fenced": ReasonInfo(True, _N, 5, "a later registration, term or sequence number has superseded the sender"),
-    "StoreRegressed": ReasonInfo(True, _N, 5, "the metadata store is out of date: a node has a newer copy"),
+    "NodeNotReady": ReasonInfo(
+        True, _A, 1, "the node is unreachable, is draining or has not sent its inventory yet"
+    ),
+    "Fenced": ReasonInfo(
+        True, _N, 5, "a later registration, term or sequence number has superseded the sender"
+    ),
+    "StoreRegressed": ReasonInfo(
+        True, _N, 5, "the metadata store is out of date: a node has a newer copy"
+    ),
     "NotStored": ReasonInfo(True, _A, 1, "the metadata store is not writable; nothing was changed"),
     # nodes
     "Incomplete": ReasonInfo(True, _N, 1, "not all blocks have been written"),
@@ -91,22 +113,32 @@ REFUSALS: Final[dict[str, ReasonInfo]] = {
     # clients
     "DeadlineReached": ReasonInfo(False, _N, 3, "the call timed out; the outcome may be unknown"),
     "Unreachable": ReasonInfo(True, _A, 4, "the peer did not respond; the call had no effect"),
-    "BreakerOpen": ReasonInfo(True, _A, 4, "the circuit breaker is open after repeated failures of the peer"),
-    "RateLimited": ReasonInfo(True, _A, 1, "a rate limit of the client or of the tenant was reached"),
+    "BreakerOpen": ReasonInfo(
+        True, _A, 4, "the circuit breaker is open after repeated failures of the peer"
+    ),
+    "RateLimited": ReasonInfo(
+        True, _A, 1, "a rate limit of the client or of the tenant was reached"
+    ),
     "AttemptsUsed": ReasonInfo(True, _A, 1, "the retry limit was reached"),
     "Degraded": ReasonInfo(True, _N, 1, "refused by the configured degradation mode"),
     "Cancelled": ReasonInfo(True, _N, 1, "the caller cancelled the call; it had no effect"),
 }
 
 DOOR: Final = frozenset({"Early", "WindowFull", "Overloaded"})
-"""Admission refusals. They do not consume the sequence number, so an applied command must never get one."""
+"""Admission refusals. They do not consume the sequence number, so an applied command must never get
+one.
+"""
 
 FOREIGN: Final = ReasonInfo(False, _N, 1, "a reason that this version does not know")
 
 
 @define
 class Refusal:
-    """Why a call failed. `check` is the failed check, `row` the transition, and `holder` the blocking hold, guard or move."""
+    """Why a call failed.
+
+    `check` is the failed check, `row` the transition, and `holder` the blocking hold, guard or
+    move.
+    """
 
     reason: str
     detail: str = ""
@@ -129,7 +161,9 @@ class Refusal:
 
 
 def _restore(kind: type[BaseException], args: tuple[object, ...]) -> BaseException:
-    """Unpickle an exception without calling its constructor, whose parameters need not be its `args`."""
+    """Unpickle an exception without calling its constructor, whose parameters need not be its
+    `args`.
+    """
     error = kind.__new__(kind)
     error.args = args
     return error
@@ -145,7 +179,10 @@ class PinfoldError(Exception):
 
 
 class RefusalError(PinfoldError):
-    """A call was refused. `refusal.reason` is the cause, and `refusal.info.retry` indicates whether to retry."""
+    """A call was refused.
+
+    `refusal.reason` is the cause, and `refusal.info.retry` indicates whether to retry.
+    """
 
     def __init__(self, refusal: Refusal) -> None:
         super().__init__(str(refusal))
@@ -158,7 +195,10 @@ class PeerError(PinfoldError):
 
 
 class WorldError(PinfoldError):
-    """A disk, device, store or network failed. `definite` is true if the operation certainly had no effect."""
+    """A disk, device, store or network failed.
+
+    `definite` is true if the operation certainly had no effect.
+    """
 
     def __init__(self, message: str, *, definite: bool = True) -> None:
         super().__init__(message)
@@ -166,7 +206,10 @@ class WorldError(PinfoldError):
 
 
 class InvariantViolation(AssertionError):
-    """An invariant (`core/invariants.py`) was violated. This is a bug in pinfold: do not catch or retry it."""
+    """An invariant (`core/invariants.py`) was violated.
+
+    This is a bug in pinfold: do not catch or retry it.
+    """
 
     def __init__(self, invariant: str, what: str, story: tuple[str, ...] = ()) -> None:
         tail = "".join(f"\n    {line}" for line in story)
@@ -179,8 +222,11 @@ class InvariantViolation(AssertionError):
 
 
 def exit_code(refusal: Refusal, definite: bool) -> int:
-    """Return a refusal's exit code. `DeadlineReached` is 4 if the call certainly had no effect, and otherwise 3. Other reasons
-    have their own code, except that an unknown outcome turns any code but 4 and 5 into 3."""
+    """Return a refusal's exit code.
+
+    `DeadlineReached` is 4 if the call certainly had no effect, and otherwise 3. Other reasons have
+    their own code, except that an unknown outcome turns any code but 4 and 5 into 3.
+    """
     if refusal.reason == "DeadlineReached":
         return 4 if definite else 3
     return refusal.info.exit_code if definite or refusal.info.exit_code in (4, 5) else 3

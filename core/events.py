@@ -1,16 +1,17 @@
 """Events: the inputs of the state machines.
 
-An event is a received message or a local occurrence: a clock `Tick`, the completion of a storage I/O effect (`core/effects.py`),
-a process exit, or an application call to the client. Local events are named in the past tense.
+An event is a received message or a local occurrence: a clock `Tick`, the completion of a storage
+I/O effect (`core/effects.py`), a process exit, or an application call to the client. Local events
+are named in the past tense.
 """
 
 from __future__ import annotations
 
 from attrs import define
 
-from . import answers, commands, orders, reports, requests
-from .ids import CopyId, NodeName, Peer, Reason, Tier
-from .requests import Payload
+from pinfold.core import answers, commands, orders, reports, requests
+from pinfold.core.ids import CopyId, NodeName, Peer, Reason, Tier
+from pinfold.core.requests import Payload
 
 
 @define
@@ -18,7 +19,7 @@ class Tick:
     """Time has passed; early and late ones are harmless (rule 10)."""
 
 
-# ---- completions of byte work at a node (twins of the effects of the same stem) -------------------------------
+# ---- completions of byte work at a node (twins of the effects of the same stem)
 
 
 @define
@@ -31,7 +32,10 @@ class BlocksStored:
 
 @define
 class InstanceVerified:
-    """`VerifyInstance` is done: `manifest` is the hash of the stored data. Durable tiers have published it."""
+    """`VerifyInstance` is done: `manifest` is the hash of the stored data.
+
+    Durable tiers have published it.
+    """
 
     job: int
     copy: CopyId
@@ -50,13 +54,17 @@ class BlocksLoaded:
 
 @define
 class InstanceCloned:
-    """`CloneInstance` has made and verified the new instance; `manifest` is the hash over what was written."""
+    """`CloneInstance` has made and verified the new instance; `manifest` is the hash over what was
+    written.
+    """
 
     job: int
     copy: CopyId
     manifest: bytes
     checksums: tuple[int, ...] = ()
-    """Of each block, if the source is a shared store. Without them, the first reads each load the whole group."""
+    """Of each block, if the source is a shared store. Without them, the first reads each load the
+    whole group.
+    """
 
 
 @define
@@ -83,7 +91,10 @@ class StoreListed:
 
 @define
 class WorkFailed:
-    """The work with this `job` has ended without success. `reason`: FAILED, CORRUPT, LOST (no such bytes) or NO_SPACE."""
+    """The work with this `job` has ended without success.
+
+    `reason`: FAILED, CORRUPT, LOST (no such bytes) or NO_SPACE.
+    """
 
     job: int
     copy: CopyId
@@ -91,7 +102,15 @@ class WorkFailed:
     detail: str = ""
 
 
-Completion = BlocksStored | InstanceVerified | BlocksLoaded | InstanceCloned | InstanceReleased | StoreListed | WorkFailed
+Completion = (
+    BlocksStored
+    | InstanceVerified
+    | BlocksLoaded
+    | InstanceCloned
+    | InstanceReleased
+    | StoreListed
+    | WorkFailed
+)
 
 
 @define
@@ -110,7 +129,9 @@ class RegistrationWithdrawn:
 
 @define
 class WriterUncertain:
-    """A late writer to these slots can't be ruled out: they are quarantined until `QuarantineLifted`."""
+    """A late writer to these slots can't be ruled out: they are quarantined until
+    `QuarantineLifted`.
+    """
 
     copy: CopyId
 
@@ -124,8 +145,10 @@ class QuarantineLifted:
 
 @define
 class InstanceFound:
-    """A recovery scan found a published SSD instance, before registration or after an earlier `InstanceUnread`. If `compared` is
-    false, only the header was read, and the data is verified on first read."""
+    """A recovery scan found a published SSD instance, before registration or after an earlier
+    `InstanceUnread`. If `compared` is false, only the header was read, and the data is verified on
+    first read.
+    """
 
     copy: CopyId
     spec: commands.Spec
@@ -150,16 +173,24 @@ class EndAsked:
 
 @define
 class InstanceUnread:
-    """The recovery scan before registration could not read an instance, which may still be intact."""
+    """The recovery scan before registration could not read an instance, which may still be
+    intact.
+    """
 
     copy: CopyId
     tier: Tier
 
 
 LocalFact = (
-    ProcessExited | RegistrationWithdrawn | WriterUncertain | QuarantineLifted | InstanceFound | InstanceUnread | EndAsked
+    ProcessExited
+    | RegistrationWithdrawn
+    | WriterUncertain
+    | QuarantineLifted
+    | InstanceFound
+    | InstanceUnread
+    | EndAsked
     | TierWithdrawn
-)  # fmt: skip
+)
 
 
 @define
@@ -178,14 +209,18 @@ class PeerReturned:
 
 @define
 class ForTenant:
-    """A message from a client restricted to `tenant`: other tenants' groups are invisible, and session names are per tenant. The
-    receiving event loop adds this wrapper; a client cannot send it."""
+    """A message from a client restricted to `tenant`: other tenants' groups are invisible, and
+    session names are per tenant. The receiving event loop adds this wrapper; a client cannot send
+    it.
+    """
 
     tenant: str
     event: commands.Command | commands.SessionCall | commands.Query
 
 
-DirectoryEvent = Tick | commands.Command | commands.SessionCall | commands.Query | reports.NodeReport | ForTenant
+DirectoryEvent = (
+    Tick | commands.Command | commands.SessionCall | commands.Query | reports.NodeReport | ForTenant
+)
 NodeEvent = (
     Tick
     | orders.Order

@@ -1,7 +1,9 @@
-"""`evolve` for records: a new record with some fields changed, at about a tenth of the cost of `attrs.evolve`.
+"""`evolve` for records: a new record with some fields changed, at about a tenth of the cost of
+`attrs.evolve`.
 
-The type checkers see `attrs.evolve`, with its checks of names and types. At run time all fields are read in one call and the
-changed ones replaced by place, since copying records is what machines mostly do.
+The type checkers see `attrs.evolve`, with its checks of names and types. At run time all fields are
+read in one call and the changed ones replaced by place, since copying records is what machines
+mostly do.
 """
 
 from __future__ import annotations
@@ -36,5 +38,7 @@ def _plan(kind: type) -> tuple[Any, dict[str, int]]:
     """How to read all fields of a class at once, and where each stands in its constructor."""
     names = [field.name for field in attrs.fields(kind)]
     if len(names) < 2:
-        return (lambda record: [getattr(record, name) for name in names]), {name: at for at, name in enumerate(names)}
+        return (lambda record: [getattr(record, name) for name in names]), {
+            name: at for at, name in enumerate(names)
+        }
     return attrgetter(*names), {name: at for at, name in enumerate(names)}

@@ -1,7 +1,7 @@
 """Identifiers and enums. specs/glossary.md defines the terms.
 
-An ID is an `int`, `str`, `bytes` or a tuple of them, so that it can be compared, ordered and serialized directly. No ID is
-derived from a clock or from randomness.
+An ID is an `int`, `str`, `bytes` or a tuple of them, so that it can be compared, ordered and
+serialized directly. No ID is derived from a clock or from randomness.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from typing import Any, Final, NamedTuple, NewType, TypeVar, cast
 
 from attrs import define, field
 
-from .errors import InvariantViolation
-from .plain import added
+from pinfold.core.errors import InvariantViolation
+from pinfold.core.plain import added
 
 NodeName = NewType("NodeName", str)
 """The configured name of a node or shared store."""
@@ -25,14 +25,20 @@ Peer = NewType("Peer", str)
 """A transport address: `directory/0`, `node/n1`, `client/<token>`."""
 
 SessionId = NewType("SessionId", int)
-"""`session_id(shard, revision)` at which the session opened. Never reused within a metadata store."""
+"""`session_id(shard, revision)` at which the session opened. Never reused within a metadata
+store.
+"""
 
 GroupId = NewType("GroupId", bytes)
-"""`group_id(key)`: 16 bytes, of which the first two are the same for all groups of a chain (`shard_of`)."""
+"""`group_id(key)`: 16 bytes, of which the first two are the same for all groups of a chain
+(`shard_of`).
+"""
 
 
 class CopyId(NamedTuple):
-    """The permanent ID of one copy of a group: `(shard, revision of its reservation, ordinal)` (COPY-3)."""
+    """The permanent ID of one copy of a group: `(shard, revision of its reservation, ordinal)`
+    (COPY-3).
+    """
 
     shard: int
     revision: int
@@ -50,7 +56,10 @@ class CopyId(NamedTuple):
 
 
 class HoldId(NamedTuple):
-    """The ID of a pin or ref: `(session, sequence, ordinal)` of the command that took it. The session identifies the shard."""
+    """The ID of a pin or ref: `(session, sequence, ordinal)` of the command that took it.
+
+    The session identifies the shard.
+    """
 
     session: int
     sequence: int
@@ -72,9 +81,16 @@ CELL_SHIFT: Final = 64
 
 
 def in_cell(value: Id, cell: str) -> Id:
-    """Label an ID with a cell's name, or remove the label with "". The name occupies the high bits of the first number, so that
-    IDs of different cells differ and remain three integers. Labels exist only in clients."""
-    return type(value)(value[0] % (1 << CELL_SHIFT) | int.from_bytes(cell.encode(), "big") << CELL_SHIFT, value[1], value[2])
+    """Label an ID with a cell's name, or remove the label with "".
+
+    The name occupies the high bits of the first number, so that IDs of different cells differ and
+    remain three integers. Labels exist only in clients.
+    """
+    return type(value)(
+        value[0] % (1 << CELL_SHIFT) | int.from_bytes(cell.encode(), "big") << CELL_SHIFT,
+        value[1],
+        value[2],
+    )
 
 
 def _cell_of(number: int) -> str:
@@ -85,7 +101,9 @@ def _cell_of(number: int) -> str:
 COPIES_MAX = 8
 """Copies of one group that a put may request, or that balancing creates."""
 NO_COPY = CopyId(-1, -1, -1)
-"""The null copy ID. It is a value rather than `None` so that transition functions keep a fixed shape."""
+"""The null copy ID. It is a value rather than `None` so that transition functions keep a fixed
+shape.
+"""
 
 
 SLOT_BYTES: Final = 4_096
@@ -103,7 +121,10 @@ def slots_of(sizes: tuple[int, ...]) -> int:
 
 
 class Tier(IntEnum):
-    """A storage tier. In metadata and routes it is a hint, because the node moves data between tiers itself."""
+    """A storage tier.
+
+    In metadata and routes it is a hint, because the node moves data between tiers itself.
+    """
 
     HBM = 0
     DRAM = 1
@@ -113,7 +134,7 @@ class Tier(IntEnum):
 
 
 class State(IntEnum):
-    """A group's lifecycle state. `core/directory/table.py` defines the transitions."""
+    """A group's lifecycle state. `core/directory/records/table.py` defines the transitions."""
 
     WRITING = 0
     LOCAL = 1
@@ -125,7 +146,10 @@ class State(IntEnum):
 
 
 class Role(IntEnum):
-    """A copy's role in its group. RETIRING is reversible. FREEING is final, because the `Free` order may have been sent."""
+    """A copy's role in its group.
+
+    RETIRING is reversible. FREEING is final, because the `Free` order may have been sent.
+    """
 
     INCOMING = 0
     AUTHORITATIVE = 1
@@ -152,8 +176,15 @@ class Reason(IntEnum):
 
 
 def why_unreadable(state: State, reason: Reason) -> str:
-    """Describe why a group is unreadable. If there is no `reason`, a copy exists but is unreachable."""
-    return f"{state.name}, reason {reason.name}" if reason else "its node or store is unreachable; retry later or recompute it"
+    """Describe why a group is unreadable.
+
+    If there is no `reason`, a copy exists but is unreachable.
+    """
+    return (
+        f"{state.name}, reason {reason.name}"
+        if reason
+        else "its node or store is unreachable; retry later or recompute it"
+    )
 
 
 class HoldKind(IntEnum):
@@ -187,13 +218,14 @@ class Cause(IntEnum):
     DRAIN = 3
 
 
-# Members under names of their own: on Python 3.11 `State.LOCAL` asks the enum's metaclass, at several times a comparison's cost.
+# Members under names of their own: on Python 3.11 `State.LOCAL` asks the enum's metaclass, at
+# several times a comparison's cost.
 WRITING, LOCAL, MIGRATING_OUT, REMOTE, MIGRATING_IN, EVICTING, EVICTED = State
 INCOMING, AUTHORITATIVE, REPLICA, RETIRING, FREEING = Role
 
 
-# Converters. `group_id` hashes the repr of each field, so equal values must have one spelling. A value that has no plain
-# equivalent is kept, and the call that uses it reports it.
+# Converters. `group_id` hashes the repr of each field, so equal values must have one spelling. A
+# value that has no plain equivalent is kept, and the call that uses it reports it.
 
 
 def _text(value: str) -> str:
@@ -220,7 +252,9 @@ def _range(value: Iterable[int]) -> tuple[int, int]:
 
 
 def _name_of_dtype(dtype: object) -> str:
-    """One name for what libraries spell in their own ways: `torch.float16`, `numpy.float16`, "float16"."""
+    """One name for what libraries spell in their own ways: `torch.float16`, `numpy.float16`,
+    "float16".
+    """
     return str(_text(cast(str, getattr(dtype, "__name__", dtype)))).removeprefix("torch.")
 
 
@@ -230,7 +264,10 @@ def _shape(shape: Iterable[int]) -> tuple[int, ...]:
 
 @define(unsafe_hash=True)
 class Layout:
-    """The element type and shape of one block. It is part of the cache key: a different layout is a different group."""
+    """The element type and shape of one block.
+
+    It is part of the cache key: a different layout is a different group.
+    """
 
     dtype: str = field(default="uint8", converter=_name_of_dtype)
     shape: tuple[int, ...] = field(default=(), converter=_shape)
@@ -242,10 +279,12 @@ class Layout:
 
 @define(unsafe_hash=True)
 class Key:
-    """The cache key of a block group. Equal keys must mean equal data. Every field contributes to the group ID.
+    """The cache key of a block group. Equal keys must mean equal data. Every field contributes to
+    the group ID.
 
-    `root` is the prefix of the chain's first group, or "" for the first group itself. A chain's groups share one shard.
-    Keys are hashable. NumPy scalars, enums and lists are converted to plain integers, strings and tuples.
+    `root` is the prefix of the chain's first group, or "" for the first group itself. A chain's
+    groups share one shard. Keys are hashable. NumPy scalars, enums and lists are converted to plain
+    integers, strings and tuples.
     """
 
     tenant: str = field(converter=_text)
@@ -267,14 +306,23 @@ class Key:
 
 
 def group_id(key: Key) -> GroupId:
-    """Return the 16-byte ID of `key`: 2 bytes hashed from the chain's root and 14 from all fields, quoted so that concatenation
-    cannot make keys collide.
+    """Return the 16-byte ID of `key`: 2 bytes hashed from the chain's root and 14 from all fields,
+    quoted so that concatenation cannot make keys collide.
 
-    `ascii` of strings and integers is unambiguous and the same in every Python version and locale. Fields shared by a chain are
-    hashed once.
+    `ascii` of strings and integers is unambiguous and the same in every Python version and locale.
+    Fields shared by a chain are hashed once.
     """
     layout = key.layout
-    family = _family(key.tenant, key.model, key.model_revision, key.layers, key.heads, layout.dtype, layout.shape, layout.order)
+    family = _family(
+        key.tenant,
+        key.model,
+        key.model_revision,
+        key.layers,
+        key.heads,
+        layout.dtype,
+        layout.shape,
+        layout.order,
+    )
     if layout.block_bytes != 4096 or layout.checksum != "crc32":
         family = family.copy()
         family.update(ascii((_integer(layout.block_bytes), _text(layout.checksum))).encode("ascii"))
@@ -282,8 +330,12 @@ def group_id(key: Key) -> GroupId:
 
 
 @lru_cache(maxsize=1_024)
-def _member(family: blake2b, prefix: str, blocks: int, tokens: tuple[int, int], root: str) -> GroupId:
-    """Cached, because a request names each chunk several times: to look it up, to store it, and as a parent."""
+def _member(
+    family: blake2b, prefix: str, blocks: int, tokens: tuple[int, int], root: str
+) -> GroupId:
+    """Cached, because a request names each chunk several times: to look it up, to store it, and as
+    a parent.
+    """
     digest = family.copy()
     digest.update(ascii((prefix, blocks, tokens, root)).encode("ascii"))
     return GroupId(_chain(root or prefix) + digest.digest())
@@ -300,26 +352,39 @@ def _chain(root: str) -> bytes:
 
 
 def shard_of(group: GroupId, shards: int) -> int:
-    """Return the shard that owns a group. Shards are ID ranges, so listing them in order lists all groups in order."""
+    """Return the shard that owns a group.
+
+    Shards are ID ranges, so listing them in order lists all groups in order.
+    """
     return int.from_bytes(group[:2], "big") * shards >> 16
 
 
-def manifest_hash(checksum: str | Layout, sizes: tuple[int, ...], checksums: tuple[int, ...]) -> bytes:
-    """Return the 16-byte manifest hash of a sealed copy, computed from the checksum algorithm and each block's size and
-    checksum. Naming the algorithm by a `Layout` is deprecated."""
+def manifest_hash(
+    checksum: str | Layout, sizes: tuple[int, ...], checksums: tuple[int, ...]
+) -> bytes:
+    """Return the 16-byte manifest hash of a sealed copy, computed from the checksum algorithm and
+    each block's size and checksum. Naming the algorithm by a `Layout` is deprecated.
+    """
     text = ascii((checksum if isinstance(checksum, str) else checksum.checksum, sizes, checksums))
     return blake2b(text.encode("ascii"), digest_size=16, person=b"pinfold-manif-2").digest()
 
 
 REVISION_BITS: Final = 51
-"""With 2**12 shards a session ID has 63 bits. See `core/directory/restoring.py` for how long revisions fit."""
+"""With 2**12 shards a session ID has 63 bits. See `core/directory/recovery/restoration.py` for how
+long revisions fit.
+"""
 
 
 def session_id(shard: int, revision: int) -> SessionId:
-    """Return the ID of the session that `shard` opened at `revision`. For shard 0 it equals the revision."""
+    """Return the ID of the session that `shard` opened at `revision`.
+
+    For shard 0 it equals the revision.
+    """
     if revision >> REVISION_BITS:
         raise InvariantViolation(
-            "EPOCH-1", f"revision {revision} has more than {REVISION_BITS} bits and overflows into another shard"
+            "EPOCH-1",
+            f"revision {revision} has more than {REVISION_BITS} bits and overflows into another "
+            "shard",
         )
     return SessionId(shard << REVISION_BITS | revision)
 

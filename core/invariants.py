@@ -1,4 +1,6 @@
-"""The invariants, by id: what each says, which functions of the machines state it, and where it is checked (`specs/invariants.md`)."""
+"""The invariants, by id: what each says, which functions of the machines state it, and where it is
+checked (`specs/invariants.md`).
+"""
 
 from __future__ import annotations
 
@@ -7,9 +9,9 @@ from typing import Final
 
 from attrs import define
 
-from .directory import invariants as d
-from .directory.invariants import check_all as check_all
-from .node.invariants import NODE_INVARIANTS
+from pinfold.core.directory import invariants as d
+from pinfold.core.directory.invariants import check_all as check_all
+from pinfold.core.node.invariants import NODE_INVARIANTS
 
 
 @define(frozen=True)
@@ -24,31 +26,118 @@ class Invariant:
 
 def _listed() -> dict[str, Invariant]:
     return {
-        "OWN-1": Invariant("at most one accepted owner per (group, epoch)", (d.one_owner, d.check_progress), "every step; two states"),
-        "EPOCH-1": Invariant("epoch, version, revision, term and incarnation never decrease", (d.numbers_rise, d.check_progress), "every step; two states"),
-        "FENCE-1": Invariant("stale orders and stale reports have no effect", NODE_INVARIANTS.get("FENCE-1", ()), "node machine; tests"),
-        "INV-1": Invariant("no inventory changes a copy ordered after it was taken, except by presence", (), "transcripts; cluster machine"),
-        "COPY-1": Invariant("readable only after verification", (d.readable_is_sealed, *NODE_INVARIANTS.get("COPY-1", ())), "every step"),
-        "COPY-2": Invariant("exactly one authoritative copy, verified at its node", (d.one_authority, *NODE_INVARIANTS.get("COPY-2", ())), "every step; quiescence"),
-        "COPY-3": Invariant("a copy ID is never reused", (d.ids_are_unique, d.check_progress), "every step; two states"),
-        "BYTES-1": Invariant("bytes returned are the bytes sealed", NODE_INVARIANTS.get("BYTES-1", ()), "every read in tests and the main job"),
-        "USE-1": Invariant("bytes under a guard are not freed, reused or overwritten", (d.held_is_not_freed, *NODE_INVARIANTS.get("USE-1", ())), "every step"),
-        "HOLD-1": Invariant("counts equal live hold records; each ends exactly once", (d.leaving_is_there, d.holds_add_up), "every step; whole state"),
-        "HOLD-2": Invariant("every hold has a live session, its own or one of its name", (d.holds_add_up,), "whole state"),
-        "ONCE-1": Invariant("a repeated command gives the same answer and no second effect", (d.answers_add_up,), "whole state; tests"),
-        "REFUSE-1": Invariant("a refused command leaves everything as it was", (), "product of states and events; tests"),
-        "MOVE-1": Invariant("a move is all or nothing", (d.live_move, d.check_progress), "every step; two states"),
-        "MOVE-2": Invariant("source bytes are freed only after commit, durable FREEING, and release of holds and guards", (d.held_is_not_freed, d.check_progress), "every step; two states; cluster machine"),
-        "DUR-1": Invariant("no output is sent before the state that it depends on is durable", (d.indexes_agree, d.leases_end_as_fixed, d.check_progress), "whole state; two states; store crash points"),
-        "CAP-1": Invariant("space is accounted for", (d.space_adds_up, *NODE_INVARIANTS.get("CAP-1", ())), "whole state; every node step"),
-        "LEASE-1": Invariant("a lease does not end while its renewal waits to be read", (), "simulator"),
-        "LENT-1": Invariant("a buffer that was lent to a call is not read after the call has ended", (), "simulator"),
-        "ROUTE-1": Invariant("a stale route costs bounded attempts and never wrong bytes", (), "client tests; main job"),
-        "ANSWER-1": Invariant("every accepted request and waiter gets exactly one answer within a bound", (), "client and cluster machines"),
-        "LIVE-1": Invariant("once faults stop, every state reaches quiescence", (), "cluster machine; main job"),
-        "DET-1": Invariant("same events, times and seed: same states, effects and order", (), "digest tests under two hash seeds"),
-        "LIN-1": Invariant("changes are linearizable per group", (), "revision-stamped answers; client tests"),
-    }  # fmt: skip
+        "OWN-1": Invariant(
+            "at most one accepted owner per (group, epoch)",
+            (d.one_owner, d.check_progress),
+            "every step; two states",
+        ),
+        "EPOCH-1": Invariant(
+            "epoch, version, revision, term and incarnation never decrease",
+            (d.numbers_rise, d.check_progress),
+            "every step; two states",
+        ),
+        "FENCE-1": Invariant(
+            "stale orders and stale reports have no effect",
+            NODE_INVARIANTS.get("FENCE-1", ()),
+            "node machine; tests",
+        ),
+        "INV-1": Invariant(
+            "no inventory changes a copy ordered after it was taken, except by presence",
+            (),
+            "transcripts; cluster machine",
+        ),
+        "COPY-1": Invariant(
+            "readable only after verification",
+            (d.readable_is_sealed, *NODE_INVARIANTS.get("COPY-1", ())),
+            "every step",
+        ),
+        "COPY-2": Invariant(
+            "exactly one authoritative copy, verified at its node",
+            (d.one_authority, *NODE_INVARIANTS.get("COPY-2", ())),
+            "every step; quiescence",
+        ),
+        "COPY-3": Invariant(
+            "a copy ID is never reused",
+            (d.ids_are_unique, d.check_progress),
+            "every step; two states",
+        ),
+        "BYTES-1": Invariant(
+            "bytes returned are the bytes sealed",
+            NODE_INVARIANTS.get("BYTES-1", ()),
+            "every read in tests and the main job",
+        ),
+        "USE-1": Invariant(
+            "bytes under a guard are not freed, reused or overwritten",
+            (d.held_is_not_freed, *NODE_INVARIANTS.get("USE-1", ())),
+            "every step",
+        ),
+        "HOLD-1": Invariant(
+            "counts equal live hold records; each ends exactly once",
+            (d.leaving_is_there, d.holds_add_up),
+            "every step; whole state",
+        ),
+        "HOLD-2": Invariant(
+            "every hold has a live session, its own or one of its name",
+            (d.holds_add_up,),
+            "whole state",
+        ),
+        "ONCE-1": Invariant(
+            "a repeated command gives the same answer and no second effect",
+            (d.answers_add_up,),
+            "whole state; tests",
+        ),
+        "REFUSE-1": Invariant(
+            "a refused command leaves everything as it was",
+            (),
+            "product of states and events; tests",
+        ),
+        "MOVE-1": Invariant(
+            "a move is all or nothing", (d.live_move, d.check_progress), "every step; two states"
+        ),
+        "MOVE-2": Invariant(
+            "source bytes are freed only after commit, durable FREEING, and release of holds and "
+            "guards",
+            (d.held_is_not_freed, d.check_progress),
+            "every step; two states; cluster machine",
+        ),
+        "DUR-1": Invariant(
+            "no output is sent before the state that it depends on is durable",
+            (d.indexes_agree, d.leases_end_as_fixed, d.check_progress),
+            "whole state; two states; store crash points",
+        ),
+        "CAP-1": Invariant(
+            "space is accounted for",
+            (d.space_adds_up, *NODE_INVARIANTS.get("CAP-1", ())),
+            "whole state; every node step",
+        ),
+        "LEASE-1": Invariant(
+            "a lease does not end while its renewal waits to be read", (), "simulator"
+        ),
+        "LENT-1": Invariant(
+            "a buffer that was lent to a call is not read after the call has ended", (), "simulator"
+        ),
+        "ROUTE-1": Invariant(
+            "a stale route costs bounded attempts and never wrong bytes",
+            (),
+            "client tests; main job",
+        ),
+        "ANSWER-1": Invariant(
+            "every accepted request and waiter gets exactly one answer within a bound",
+            (),
+            "client and cluster machines",
+        ),
+        "LIVE-1": Invariant(
+            "once faults stop, every state reaches quiescence", (), "cluster machine; main job"
+        ),
+        "DET-1": Invariant(
+            "same events, times and seed: same states, effects and order",
+            (),
+            "digest tests under two hash seeds",
+        ),
+        "LIN-1": Invariant(
+            "changes are linearizable per group", (), "revision-stamped answers; client tests"
+        ),
+    }
 
 
 INVARIANTS: Final[dict[str, Invariant]] = _listed()

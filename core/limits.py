@@ -13,12 +13,17 @@ PRIORITIES: Final = ("high", "normal", "low")
 WHOLE: Final = 1_000_000
 """A tenant's whole read limit. Nodes' demands and shares are parts of it."""
 THROTTLED: Final = "tenant_limit"
-"""The `check` of a refusal by a tenant's rate limit. The server is healthy, and keeps the request's place in the queue."""
+"""The `check` of a refusal by a tenant's rate limit. The server is healthy, and keeps the request's
+place in the queue.
+"""
 
 
 @define
 class TenantLimits:
-    """The limits of one tenant across a cluster. A limit of 0 or "" is not set: that of the tenant `*` applies, if any."""
+    """The limits of one tenant across a cluster.
+
+    A limit of 0 or "" is not set: that of the tenant `*` applies, if any.
+    """
 
     tenant: str
     read_bytes_per_s: int = 0
@@ -38,7 +43,11 @@ def limits_of(table: Mapping[str, TenantLimits], tenant: str) -> TenantLimits:
     if own is None or default is None:
         return own or default or UNLIMITED
     return TenantLimits(
-        tenant, own.read_bytes_per_s or default.read_bytes_per_s, own.write_bytes_per_s or default.write_bytes_per_s,
-        own.requests_per_s or default.requests_per_s, own.priority or default.priority,
-        own.quota_bytes or default.quota_bytes, own.records or default.records,
-    )  # fmt: skip
+        tenant,
+        own.read_bytes_per_s or default.read_bytes_per_s,
+        own.write_bytes_per_s or default.write_bytes_per_s,
+        own.requests_per_s or default.requests_per_s,
+        own.priority or default.priority,
+        own.quota_bytes or default.quota_bytes,
+        own.records or default.records,
+    )

@@ -1,11 +1,14 @@
-"""Plain form: any event, effect or record as nested tuples of int, str, bytes, bool, float and None; and back, checked.
+"""Plain form: any event, effect or record as nested tuples of int, str, bytes, bool, float and
+None; and back, checked.
 
-One converter serves the wire, the stores, digests and a model checker's keys, so that they cannot disagree about what a
-value is. It is driven by the attrs field types: an attrs class becomes the tuple of its fields; where a field's type is a
-union of classes, the tuple is preceded by the class name. `Any` fields (payload buffers) are left out: they travel beside.
-A bare `tuple` is one of plain values, nested at will.
+One converter serves the wire, the stores, digests and a model checker's keys, so that they cannot
+disagree about what a value is. It is driven by the attrs field types: an attrs class becomes the
+tuple of its fields; where a field's type is a union of classes, the tuple is preceded by the class
+name. `Any` fields (payload buffers) are left out: they travel beside. A bare `tuple` is one of
+plain values, nested at will.
 
-`unpack` trusts nothing: a wrong type, length, enum value or class name is a `PlainError` that names the path.
+`unpack` trusts nothing: a wrong type, length, enum value or class name is a `PlainError` that names
+the path.
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ from typing import Any, Final, TypeVar, Union, get_args, get_origin, get_type_hi
 
 import attrs
 
-from .errors import PeerError
+from pinfold.core.errors import PeerError
 
 T = TypeVar("T")
 Plain = Any
@@ -48,7 +51,10 @@ def pack(value: Any) -> Plain:
 
 
 def unpack(kind: type[T], plain: Plain) -> T:
-    """An instance of `kind` from what `pack` gave (lists may stand for tuples). Raises `PlainError`."""
+    """An instance of `kind` from what `pack` gave (lists may stand for tuples).
+
+    Raises `PlainError`.
+    """
     return typing.cast(T, unpacker(kind)(plain))
 
 
@@ -74,16 +80,20 @@ def fields_of(kind: type) -> list[tuple[str, Any]]:
 
 
 def added(default: T) -> T:
-    """Declare a field that a released message or record gains: `depth: int = added(0)`, after all other fields.
+    """Declare a field that a released message or record gains: `depth: int = added(0)`, after all
+    other fields.
 
-    Data without the field decodes to `default`, trailing defaults are not encoded, and protocol-8 clients never receive it.
+    Data without the field decodes to `default`, trailing defaults are not encoded, and protocol-8
+    clients never receive it.
     """
     return attrs.field(default=default, metadata={"added": True})
 
 
 def added_fields(kind: type) -> dict[str, Any]:
     """The default of each field declared with `added`, in order."""
-    found = {field.name: field.default for field in attrs.fields(kind) if field.metadata.get("added")}
+    found = {
+        field.name: field.default for field in attrs.fields(kind) if field.metadata.get("added")
+    }
     if found and list(found) != [name for name, _ in fields_of(kind)[-len(found) :]]:
         raise TypeError(f"the added fields of {kind.__name__} must come last")
     return found
@@ -141,7 +151,7 @@ def is_named_tuple(hint: Any) -> bool:
     return isinstance(hint, type) and issubclass(hint, tuple) and hasattr(hint, "_fields")
 
 
-# ---- packing -------------------------------------------------------------------------------------------------
+# ---- packing
 
 
 def _same(value: Any) -> Any:
@@ -189,7 +199,9 @@ def _pack_tuple(args: tuple[Any, ...]) -> Convert:
             return tuple
         return lambda value: tuple([inner(item) for item in value])
     inners = [packer(arg) for arg in args]
-    return lambda value: tuple([pack_one(item) for pack_one, item in zip(inners, value, strict=True)])
+    return lambda value: tuple(
+        [pack_one(item) for pack_one, item in zip(inners, value, strict=True)]
+    )
 
 
 def _pack_plain(value: Any) -> Any:
@@ -203,13 +215,18 @@ def _pack_class(kind: Any) -> Convert:
     names = [(name, None if convert is _same else convert) for name, convert in plan]
 
     def pack_fields(value: Any) -> Any:
-        return tuple([getattr(value, name) if convert is None else convert(getattr(value, name)) for name, convert in names])
+        return tuple(
+            [
+                getattr(value, name) if convert is None else convert(getattr(value, name))
+                for name, convert in names
+            ]
+        )
 
     defaults = packed_defaults(kind)
     return (lambda value: trimmed(pack_fields(value), defaults)) if defaults else pack_fields
 
 
-# ---- unpacking -----------------------------------------------------------------------------------------------
+# ---- unpacking
 
 
 def _make_unpacker(hint: Any) -> Convert:
@@ -288,7 +305,12 @@ def _unpack_tuple(args: tuple[Any, ...]) -> Convert:
 
 
 def _unpack_plain(plain: Any) -> Any:
-    return tuple([_unpack_plain(item) if type(item) in (list, tuple) else _atom(item) for item in _sequence(plain)])
+    return tuple(
+        [
+            _unpack_plain(item) if type(item) in (list, tuple) else _atom(item)
+            for item in _sequence(plain)
+        ]
+    )
 
 
 def _atom(item: Any) -> Any:

@@ -1,7 +1,8 @@
-"""Messages from nodes to the directory. Reports carry the incarnation and state facts that stay true (rule 7).
+"""Messages from nodes to the directory. Reports carry the incarnation and state facts that stay
+true (rule 7).
 
-Nodes have no session, so reports may be duplicated, reordered or lost. Heartbeats repeat them until they are acknowledged, and
-`Inventory` repairs the rest (rule 8).
+Nodes have no session, so reports may be duplicated, reordered or lost. Heartbeats repeat them until
+they are acknowledged, and `Inventory` repairs the rest (rule 8).
 """
 
 from __future__ import annotations
@@ -10,15 +11,18 @@ from enum import IntEnum
 
 from attrs import define
 
-from .commands import Spec
-from .ids import CopyId, NodeName, Peer, Reason, Tier
-from .plain import added
+from pinfold.core.commands import Spec
+from pinfold.core.ids import CopyId, NodeName, Peer, Reason, Tier
+from pinfold.core.plain import added
 
 
 @define
 class TierFill:
-    """Usage of one tier, in slots. `quarantined` slots may still be written by a late writer. `short` is configured capacity that
-    the medium could not provide."""
+    """Usage of one tier, in slots.
+
+    `quarantined` slots may still be written by a late writer. `short` is configured capacity that
+    the medium could not provide.
+    """
 
     tier: Tier
     capacity: int
@@ -31,10 +35,12 @@ class TierFill:
 
 @define
 class Register:
-    """Register the node process `boot`. The directory returns `Registered` with an incarnation. Idempotent per `boot`.
+    """Register the node process `boot`. The directory returns `Registered` with an incarnation.
+    Idempotent per `boot`.
 
-    `capacity` is the number of slots that the directory may reserve (`NodeConfig.capacity`): the sum of `tiers`, less headroom
-    for local moves and for fitting each group in one tier. `stores` are the shared stores that the node can reach.
+    `capacity` is the number of slots that the directory may reserve (`NodeConfig.capacity`): the
+    sum of `tiers`, less headroom for local moves and for fitting each group in one tier. `stores`
+    are the shared stores that the node can reach.
     """
 
     node: NodeName
@@ -48,7 +54,9 @@ class Register:
     over: int = 0
     """The incarnation to replace, as learned from `NameTaken`, or 0."""
     cluster: str = ""
-    """The cluster ID in the node's ownership markers, or "" before `OtherCluster` has supplied it."""
+    """The cluster ID in the node's ownership markers, or "" before `OtherCluster` has supplied
+    it.
+    """
     copies_max: int = added(0)
     """The most copies that the node takes; 0: any number."""
     host: str = added("")
@@ -67,7 +75,10 @@ class Part(IntEnum):
 
 @define
 class Symptom:
-    """A partial failure that a node observes. `subject` is the shared store or the other node, if there is one."""
+    """A partial failure that a node observes.
+
+    `subject` is the shared store or the other node, if there is one.
+    """
 
     part: Part
     subject: str
@@ -76,7 +87,11 @@ class Symptom:
 
 @define
 class Heartbeat:
-    """Renew the lease. `term` and `number` identify the last order. `stuck` lists overdue guards and I/O, and failed releases."""
+    """Renew the lease.
+
+    `term` and `number` identify the last order. `stuck` lists overdue guards and I/O, and failed
+    releases.
+    """
 
     node: NodeName
     incarnation: int
@@ -87,7 +102,9 @@ class Heartbeat:
     address: Peer = Peer("")
     """Where to notify the sender if it has been replaced; "" means the registered address."""
     peers: tuple[tuple[NodeName, int], ...] = ()
-    """Registrations of other nodes that own guards here; each heartbeat is answered with a `PeerGone` for each that is over."""
+    """Registrations of other nodes that own guards here; each heartbeat is answered with a
+    `PeerGone` for each that is over.
+    """
     last: bool = False
     """The process is exiting: end its lease and free its name."""
     facts: tuple[Lasting, ...] = ()
@@ -98,7 +115,9 @@ class Heartbeat:
     listing: tuple[NodeName, ...] = added(())
     """Shared stores whose scan is still running."""
     demands: tuple[tuple[str, int, int], ...] = added(())
-    """Per tenant, since the last heartbeat: the millionths of its read limit that it could use here, and its throttled reads."""
+    """Per tenant, since the last heartbeat: the millionths of its read limit that it could use
+    here, and its throttled reads.
+    """
     shared: tuple[int, ...] = added(())
     """How many of each count in `reads` were shared-memory reads; empty if none were."""
 
@@ -127,8 +146,9 @@ class InventoryEntry:
 
 @define
 class Inventory:
-    """All copies at the node when its last order taken was `(term, number)`, in the order of their ids; sent in `parts` pieces of
-    one `snapshot`."""
+    """All copies at the node when its last order taken was `(term, number)`, in the order of their
+    ids; sent in `parts` pieces of one `snapshot`.
+    """
 
     node: NodeName
     incarnation: int
@@ -142,7 +162,7 @@ class Inventory:
     """Only the copies that an `Identify` listed. It says nothing about others."""
 
 
-# ---- facts ---------------------------------------------------------------------------------------------------
+# ---- facts
 
 
 @define
@@ -155,7 +175,9 @@ class Sealed:
 
 @define
 class CopyDone:
-    """A copy job (move target or replica) is complete and verified against the order's manifest hash."""
+    """A copy job (move target or replica) is complete and verified against the order's manifest
+    hash.
+    """
 
     copy: CopyId
     manifest: bytes
@@ -194,7 +216,9 @@ class TierChanged:
 
 @define
 class StoreScanned:
-    """The objects of a store, as seen by its steward after order `(term, number)` (the scan order). `objects` are copy ids."""
+    """The objects of a store, as seen by its steward after order `(term, number)` (the scan order).
+    `objects` are copy ids.
+    """
 
     store: NodeName
     term: int
@@ -206,13 +230,17 @@ class StoreScanned:
     parts: int = 1
     """Number of reports that the scan is split into, to bound message size."""
     page: int = added(0)
-    """The page that `objects` covers: the requested one, 1 if the steward had to start again, or 0 for the whole store."""
+    """The page that `objects` covers: the requested one, 1 if the steward had to start again, or 0
+    for the whole store.
+    """
     more: bool = added(False)
     """Further pages follow."""
 
 
 Lasting = Sealed | CopyDone | CopyFailed | Freed | CopyLost
-"""Facts that a node repeats until they are confirmed. A tier is a hint, and a scan is ordered again."""
+"""Facts that a node repeats until they are confirmed. A tier is a hint, and a scan is ordered
+again.
+"""
 Fact = Lasting | TierChanged | StoreScanned
 
 

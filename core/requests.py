@@ -1,6 +1,8 @@
-"""Requests to a node from clients and other nodes, and its responses. Each request's token is returned with the response.
+"""Requests to a node from clients and other nodes, and its responses. Each request's token is
+returned with the response.
 
-`data` holds arbitrary buffers, or nothing in runs without payloads. State machines pass it on without inspecting it.
+`data` holds arbitrary buffers, or nothing in runs without payloads. State machines pass it on
+without inspecting it.
 """
 
 from __future__ import annotations
@@ -9,22 +11,26 @@ from typing import Any
 
 from attrs import define
 
-from .errors import Refusal
-from .ids import CopyId, NodeName, Peer, Runs, Tier
-from .reports import InventoryEntry, TierFill
+from pinfold.core.errors import Refusal
+from pinfold.core.ids import CopyId, NodeName, Peer, Runs, Tier
+from pinfold.core.reports import InventoryEntry, TierFill
 
 Payload = tuple[Any, ...]
 """One buffer per block; `()` when payloads are left out."""
 
 QUEUED = "queued"
-"""The `check` of an `Overloaded` response that is only a progress notice: the request is queued and will still be answered."""
+"""The `check` of an `Overloaded` response that is only a progress notice: the request is queued and
+will still be answered.
+"""
 
 
 @define
 class Write:
-    """Put `blocks` (indices) of a reserved copy. `checksums` one per block, in the spec's algorithm. Answers `Written`.
+    """Put `blocks` (indices) of a reserved copy. `checksums` one per block, in the spec's
+    algorithm. Answers `Written`.
 
-    With a `manifest` the write ends with these blocks, as by `EndWrite`: answers `WriteEnded`; or `Written`, if some are missing.
+    With a `manifest` the write ends with these blocks, as by `EndWrite`: answers `WriteEnded`; or
+    `Written`, if some are missing.
     """
 
     client: Peer
@@ -38,7 +44,10 @@ class Write:
 
 @define
 class EndWrite:
-    """All blocks are written; the manifest hash must be `manifest`. Answers `WriteEnded` after verification."""
+    """All blocks are written; the manifest hash must be `manifest`.
+
+    Answers `WriteEnded` after verification.
+    """
 
     client: Peer
     token: str
@@ -57,7 +66,10 @@ class AbortWrite:
 
 @define
 class Read:
-    """Read `blocks` of a copy. The node's process holds the guard for the length of the request. Answers `Blocks`."""
+    """Read `blocks` of a copy.
+
+    The node's process holds the guard for the length of the request. Answers `Blocks`.
+    """
 
     client: Peer
     token: str
@@ -87,9 +99,11 @@ class ListCopies:
 
 @define
 class Acquire:
-    """A guard for a process or peer that touches bytes itself. `write` needs a reserved copy. Answers `Guarded`.
+    """A guard for a process or peer that touches bytes itself. `write` needs a reserved copy.
+    Answers `Guarded`.
 
-    `owner` is `process:<pid>/<start>` or `peer:<node>/<incarnation>`; `stay` also keeps the instance in its tier.
+    `owner` is `process:<pid>/<start>` or `peer:<node>/<incarnation>`; `stay` also keeps the
+    instance in its tier.
     """
 
     client: Peer
@@ -120,7 +134,7 @@ class HaveRead:
     reads: tuple[tuple[CopyId, int], ...]
 
 
-# ---- answers of a node ---------------------------------------------------------------------------------------
+# ---- answers of a node
 
 
 @define
@@ -148,8 +162,11 @@ class WriteAborted:
 
 @define
 class Blocks:
-    """Verified `blocks` of `copy`, and their source tier. `sizes` and `checksums` have one entry per block and `checksum` names
-    the algorithm, so a reader that knows only the ID can verify the data too."""
+    """Verified `blocks` of `copy`, and their source tier.
+
+    `sizes` and `checksums` have one entry per block and `checksum` names the algorithm, so a reader
+    that knows only the ID can verify the data too.
+    """
 
     node: NodeName
     token: str
@@ -192,7 +209,10 @@ class CopiesListed:
 
 @define
 class Guarded:
-    """A granted guard. `tier` and `slots` locate the data until `Let`, withdrawal or the exit of the owner's process."""
+    """A granted guard.
+
+    `tier` and `slots` locate the data until `Let`, withdrawal or the exit of the owner's process.
+    """
 
     node: NodeName
     token: str
@@ -217,4 +237,14 @@ class NodeRefused:
     refusal: Refusal
 
 
-NodeAnswer = Written | WriteEnded | WriteAborted | Blocks | NodeStatus | CopiesListed | Guarded | LetGo | NodeRefused
+NodeAnswer = (
+    Written
+    | WriteEnded
+    | WriteAborted
+    | Blocks
+    | NodeStatus
+    | CopiesListed
+    | Guarded
+    | LetGo
+    | NodeRefused
+)

@@ -4,16 +4,20 @@ from __future__ import annotations
 
 from typing import Final
 
-from .commands import Spec
+from pinfold.core.commands import Spec
 
 MODEL_LABEL: Final = "model:"
-"""A group whose request label is `model:NAME` also matches the model NAME. Unlike `Key.model`, the label is not part of the group
-ID, so engines that load equal weights from different paths share groups that operators can still select by path."""
+"""A group whose request label is `model:NAME` also matches the model NAME. Unlike `Key.model`, the
+label is not part of the group ID, so engines that load equal weights from different paths share
+groups that operators can still select by path.
+"""
 
 
 def models_of(spec: Spec) -> tuple[str, ...]:
     """The model filters that match a group. The empty filter matches every group."""
-    labels = (spec.request.removeprefix(MODEL_LABEL),) if spec.request.startswith(MODEL_LABEL) else ()
+    labels = (
+        (spec.request.removeprefix(MODEL_LABEL),) if spec.request.startswith(MODEL_LABEL) else ()
+    )
     return "", spec.key.model, *labels
 
 
@@ -24,4 +28,6 @@ def revisions_of(spec: Spec) -> tuple[str, ...]:
 
 def matches(spec: Spec, model: str, revision: str) -> bool:
     """Whether a group passes both filters."""
-    return (not model or model in models_of(spec)) and (not revision or revision in revisions_of(spec))
+    return (not model or model in models_of(spec)) and (
+        not revision or revision in revisions_of(spec)
+    )

@@ -1,4 +1,6 @@
-"""Generate docs/reference/ from the source (`make reference`). tests/project/test_reference.py checks that it is current."""
+"""Generate docs/reference/ from the source (`make reference`). tests/project/test_reference.py
+checks that it is current.
+"""
 
 from __future__ import annotations
 
@@ -36,15 +38,19 @@ Blocks = Iterator[str]
 
 def table(header: Iterable[str], rows: Iterable[Iterable[str]]) -> str:
     lines = [list(header), ["---" for _ in header], *rows]
-    return "\n".join("| " + " | ".join(cell.replace("|", "&#124;") for cell in line) + " |" for line in lines)
+    return "\n".join(
+        "| " + " | ".join(cell.replace("|", "&#124;") for cell in line) + " |" for line in lines
+    )
 
 
 def code(*words: str) -> str:
     """A `|` in a table cell needs an HTML entity, which backticks would not decode."""
-    return ", ".join(f"<code>{word}</code>" if "|" in word else f"`{word}`" for word in words if word)
+    return ", ".join(
+        f"<code>{word}</code>" if "|" in word else f"`{word}`" for word in words if word
+    )
 
 
-# ---- Python API ----------------------------------------------------------------------------------------------
+# ---- Python API
 
 
 def signature(name: str, function: Any) -> str:
@@ -57,7 +63,9 @@ def signature(name: str, function: Any) -> str:
     arguments = unqualified(node.args).replace("=", " = ")
     if len(start + arguments + end) > CODE_COLUMNS:
         unbreakable = arguments.replace(" ", "\0").replace(",\0", ", ")
-        lines = textwrap.fill(unbreakable, CODE_COLUMNS, initial_indent="    ", subsequent_indent="    ")
+        lines = textwrap.fill(
+            unbreakable, CODE_COLUMNS, initial_indent="    ", subsequent_indent="    "
+        )
         arguments = "\n" + lines.replace("\0", " ") + "\n"
     return f"```python\n{start}{arguments}{end}\n```"
 
@@ -80,13 +88,25 @@ def docstring(value: Any) -> str:
 
 
 def members(kind: type) -> dict[str, Any]:
-    """Public methods and properties, including those of base classes that have no entry of their own."""
+    """Public methods and properties, including those of base classes that have no entry of their
+    own.
+    """
     found: dict[str, Any] = {}
     for base in kind.__mro__:
-        if base is not kind and (base.__name__ in pinfold.__all__ or not base.__module__.startswith("pinfold")):
+        if base is not kind and (
+            base.__name__ in pinfold.__all__ or not base.__module__.startswith("pinfold")
+        ):
             break
-        found |= {name: value for name, value in vars(base).items() if name not in found and not name.startswith("_")}
-    return {name: value for name, value in found.items() if inspect.isfunction(value) or isinstance(value, property)}
+        found |= {
+            name: value
+            for name, value in vars(base).items()
+            if name not in found and not name.startswith("_")
+        }
+    return {
+        name: value
+        for name, value in found.items()
+        if inspect.isfunction(value) or isinstance(value, property)
+    }
 
 
 def fields(kind: type) -> str:
@@ -95,11 +115,16 @@ def fields(kind: type) -> str:
     for node in ast.iter_child_nodes(ast.parse(inspect.getsource(kind)).body[0]):
         if isinstance(node, ast.AnnAssign) and isinstance(node.value, ast.Call) and attrs.has(kind):
             default = attrs.fields_dict(kind)[ast.unparse(node.target)].default
-            node.value = ast.Constant(default) if type(default) in (str, int, bool, tuple) else node.value
+            node.value = (
+                ast.Constant(default) if type(default) in (str, int, bool, tuple) else node.value
+            )
         if isinstance(node, ast.AnnAssign | ast.Assign):
             name = ast.unparse(node.target if isinstance(node, ast.AnnAssign) else node.targets[0])
             if not name.startswith("_"):
-                lines += [f"# {line}" for line in textwrap.wrap(field_docs(kind).get(name, ""), CODE_COLUMNS - 2)]
+                lines += [
+                    f"# {line}"
+                    for line in textwrap.wrap(field_docs(kind).get(name, ""), CODE_COLUMNS - 2)
+                ]
                 lines.append(unqualified(node))
     return "\n".join(["```python", *lines, "```"]) if lines else ""
 
@@ -115,23 +140,50 @@ def entry(name: str, value: Any) -> Blocks:
     if issubclass(value, Exception):
         yield f"Subclass of {code(*(base.__name__ for base in value.__bases__))}."
     elif value is pinfold.ClientConfig:
-        yield "It has the [client settings](configuration.md#client), and these fields that can only be set from Python:"
-        own = [each for each in attrs.fields(value) if each.name in FILLED_IN and isinstance(each.default, str | int)]
-        rows = [(code(each.name), code(repr(each.default)), field_docs(value)[each.name]) for each in own]
+        yield (
+            "It has the [client settings](configuration.md#client), and these fields that can "
+            "only be set from Python:"
+        )
+        own = [
+            each
+            for each in attrs.fields(value)
+            if each.name in FILLED_IN and isinstance(each.default, str | int)
+        ]
+        rows = [
+            (code(each.name), code(repr(each.default)), field_docs(value)[each.name])
+            for each in own
+        ]
         yield table(("Field", "Default", "Description"), rows)
     elif attrs.has(value) or issubclass(value, Enum | tuple):
         yield fields(value)
     for member, function in members(value).items():
         yield heading(4, f"{name}.{member}")
-        yield "Read-only property." if isinstance(function, property) else signature(member, function)
-        same = value is pinfold.AsyncConnection and function.__doc__ == getattr(pinfold.Connection, member, None).__doc__
-        yield f"See [`Connection.{member}`](#pinfold.Connection.{member})." if same else docstring(function)
+        yield (
+            "Read-only property." if isinstance(function, property) else signature(member, function)
+        )
+        same = (
+            value is pinfold.AsyncConnection
+            and function.__doc__ == getattr(pinfold.Connection, member, None).__doc__
+        )
+        yield (
+            f"See [`Connection.{member}`](#pinfold.Connection.{member})."
+            if same
+            else docstring(function)
+        )
 
 
 def python() -> Blocks:
     yield "# Python API"
-    yield "Every class and function below can be imported from `pinfold`. For examples, see the [client guide](../client.md)."
-    sections: dict[str, list[str]] = {"Functions": [], "Clients": [], "Data types": [], "Exceptions": []}
+    yield (
+        "Every class and function below can be imported from `pinfold`. For examples, see the "
+        "[client guide](../client.md)."
+    )
+    sections: dict[str, list[str]] = {
+        "Functions": [],
+        "Clients": [],
+        "Data types": [],
+        "Exceptions": [],
+    }
     first = ["connect", "connect_async", "Connection", "LocalCache", "Key", "Layout"]
     for name in dict.fromkeys([*first, *sorted(pinfold.__all__)]):
         value = getattr(pinfold, name)
@@ -140,7 +192,9 @@ def python() -> Blocks:
         elif issubclass(value, Exception):
             title = "Exceptions"
         else:
-            title = "Data types" if attrs.has(value) or issubclass(value, Enum | tuple) else "Clients"
+            title = (
+                "Data types" if attrs.has(value) or issubclass(value, Enum | tuple) else "Clients"
+            )
         sections[title] += entry(name, value)
     for title, blocks in sections.items():
         yield from (f"## {title}", *blocks)
@@ -154,9 +208,13 @@ def rendered(*names: str) -> Blocks:
 def testing() -> Blocks:
     yield "# Backend and testing API"
     yield "The interfaces and conformance test suites for [custom backends](../backends.md)."
-    yield from rendered("backends.base.MetadataStore", "backends.tier.ByteTier", "backends.tier.FolderTier")
+    yield from rendered(
+        "backends.base.MetadataStore", "backends.tier.ByteTier", "backends.tier.FolderTier"
+    )
     yield from ("::: pinfold.testing.stores.StoreKit", "::: pinfold.testing")
-    yield from (f"::: pinfold.testing.chaos.cluster.{name}" for name in ("ChaosCluster", "InjectedFault"))
+    yield from (
+        f"::: pinfold.testing.chaos.cluster.{name}" for name in ("ChaosCluster", "InjectedFault")
+    )
 
 
 def core() -> Blocks:
@@ -164,16 +222,33 @@ def core() -> Blocks:
     yield "The state machines and their messages, for [embedding](../embedding.md)."
     yield "Rule numbers refer to the [protocol specification](../../specs/protocol.md)."
     machines = ("driver", "directory.Directory", "node.Node", "client.Client", "client.calls")
-    vocabulary = ("ids", "commands", "answers", "requests", "orders", "reports", "events", "effects", "errors")
+    vocabulary = (
+        "ids",
+        "commands",
+        "answers",
+        "requests",
+        "orders",
+        "reports",
+        "events",
+        "effects",
+        "errors",
+    )
     yield from rendered("embedded", *(f"core.{name}" for name in machines + vocabulary))
 
 
-# ---- command line --------------------------------------------------------------------------------------------
+# ---- command line
 
 
 def options(context: click.Context) -> list[tuple[str, str]]:
-    records = [each.get_help_record(context) for each in context.command.params if isinstance(each, click.Option)]
-    return [(code(flags), " ".join(text.split()).replace("[", "(").replace("]", ")")) for flags, text in filter(None, records)]
+    records = [
+        each.get_help_record(context)
+        for each in context.command.params
+        if isinstance(each, click.Option)
+    ]
+    return [
+        (code(flags), " ".join(text.split()).replace("[", "(").replace("]", ")"))
+        for flags, text in filter(None, records)
+    ]
 
 
 def command(shown: click.Command, parent: click.Context) -> Blocks:
@@ -192,7 +267,10 @@ def command(shown: click.Command, parent: click.Context) -> Blocks:
 def cli() -> Blocks:
     context = click.Context(root, info_name="pinfold")
     yield "# Command line (CLI)"
-    yield "`pinfold COMMAND --help` prints the same text. See also the [exit codes](errors.md) and [settings](configuration.md)."
+    yield (
+        "`pinfold COMMAND --help` prints the same text. See also the [exit codes](errors.md) and "
+        "[settings](configuration.md)."
+    )
     yield "## Global options"
     yield "Except for `--version`, these can be given before or after the command."
     yield table(("Option", "Description"), options(context))
@@ -202,20 +280,43 @@ def cli() -> Blocks:
             yield from command(each, context)
 
 
-# ---- settings, limits and metrics ----------------------------------------------------------------------------
+# ---- settings, limits and metrics
 
 SETTINGS = {key.path: key for section in KEYS.values() for key in section.values()}
 SETTINGS |= {f"stores.NAME.{name}": key for name, key in STORE_KEYS.items()}
 ESSENTIAL = (
-    "client.endpoints", "directory.bind", "directory.data", "directory.eviction", "node.name", "node.directories", "node.bind",
-    "node.advertise", "node.dram", "node.ssd", "node.data", "keys.file",
-)  # fmt: skip
+    "client.endpoints",
+    "directory.bind",
+    "directory.data",
+    "directory.eviction",
+    "node.name",
+    "node.directories",
+    "node.bind",
+    "node.advertise",
+    "node.dram",
+    "node.ssd",
+    "node.data",
+    "keys.file",
+)
 SIZE_LIMITS = (
-    "node.group", "directory.group_blocks_max", "directory.key_chars_max", "directory.groups_max", "node.copies_max",
-    "directory.store_max", "directory.sessions_max", "directory.session_holds_max", "client.holds_max", "client.calls_max",
-    "directory.batch_items", "directory.locate_groups_max", "directory.clients_max", "node.clients_max", "directory.links_max",
-    "node.links_max", "client.links_max",
-)  # fmt: skip
+    "node.group",
+    "directory.group_blocks_max",
+    "directory.key_chars_max",
+    "directory.groups_max",
+    "node.copies_max",
+    "directory.store_max",
+    "directory.sessions_max",
+    "directory.session_holds_max",
+    "client.holds_max",
+    "client.calls_max",
+    "directory.batch_items",
+    "directory.locate_groups_max",
+    "directory.clients_max",
+    "node.clients_max",
+    "directory.links_max",
+    "node.links_max",
+    "client.links_max",
+)
 TYPES = {Kind.TEXT: "string", Kind.COUNT: "integer", Kind.FLAG: "boolean"}
 
 CONFIGURATION = """\
@@ -256,16 +357,25 @@ def allowed(key: Key) -> str:
     kind = TYPES.get(key.kind, key.kind.name.lower())
     if key.kind not in (Kind.COUNT, Kind.SIZE, Kind.DURATION):
         return kind
-    return f"{kind}, {show(key, key.low)} to {'2⁴⁰' if (key.kind, key.high) == (Kind.COUNT, MANY) else show(key, key.high)}"
+    return (
+        f"{kind}, {show(key, key.low)} to "
+        f"{'2⁴⁰' if (key.kind, key.high) == (Kind.COUNT, MANY) else show(key, key.high)}"
+    )
 
 
 def settings(paths: Iterable[str]) -> str:
     rows = []
     for path in paths:
         key = SETTINGS[path]
-        argument = f" In Python: `{key.field}`." if key.section == "client" and key.field != key.name else ""
+        argument = (
+            f" In Python: `{key.field}`."
+            if key.section == "client" and key.field != key.name
+            else ""
+        )
         default = "required" if key.default == Path() else code(show(key, key.default)) or "unset"
-        rows.append((code(path), allowed(key), default, f"{key.help[:1].upper()}{key.help[1:]}.{argument}"))
+        rows.append(
+            (code(path), allowed(key), default, f"{key.help[:1].upper()}{key.help[1:]}.{argument}")
+        )
     return table(("Setting", "Type and range", "Default", "Description"), rows)
 
 
@@ -274,7 +384,10 @@ def configuration() -> Blocks:
     for section in [*KEYS, "stores"]:
         yield f"## {section.capitalize()}"
         if section == "client":
-            yield "`pinfold.connect` takes these as keyword arguments, with durations in milliseconds and sizes in bytes."
+            yield (
+                "`pinfold.connect` takes these as keyword arguments, with durations in "
+                "milliseconds and sizes in bytes."
+            )
         yield settings(path for path, key in SETTINGS.items() if key.section == section)
 
 
@@ -291,40 +404,66 @@ def constants(kind: type[attrs.AttrsInstance]) -> str:
 def limits() -> Blocks:
     yield "# Limits"
     yield (
-        "Queues, tables and batches are bounded: a request beyond a limit is [refused](errors.md#refusals). Capacity is\n"
-        f"allocated in slots of {show_size(SLOT_BYTES)}, and each block occupies a whole number of slots."
+        "Queues, tables and batches are bounded: a request beyond a limit is "
+        "[refused](errors.md#refusals). Capacity is\n"
+        f"allocated in slots of {show_size(SLOT_BYTES)}, and each block occupies a whole number "
+        "of slots."
     )
     yield "## Configurable limits"
-    yield "These bound the size of groups and clusters. The [configuration reference](configuration.md) lists the rest."
+    yield (
+        "These bound the size of groups and clusters. The [configuration "
+        "reference](configuration.md) lists the rest."
+    )
     yield settings(SIZE_LIMITS)
     yield from ("## Fixed transport limits", "No setting changes these.", constants(Limits))
     yield "## Circuit breaker"
-    yield "To change these, pass a `pinfold.core.client.pacing.BreakerLimits` as the `breaker` argument of `pinfold.connect`."
+    yield (
+        "To change these, pass a `pinfold.core.client.pacing.BreakerLimits` as the `breaker` "
+        "argument of `pinfold.connect`."
+    )
     yield constants(BreakerLimits)
 
 
 def metrics() -> Blocks:
     yield "# Prometheus metrics"
     yield (
-        "Every series also has a `process` label. The gauge `pinfold_up` is 1 if the process responded to the scrape.\n"
+        "Every series also has a `process` label. The gauge `pinfold_up` is 1 if the process "
+        "responded to the scrape.\n"
         "See [monitoring](../operations/monitoring.md) for how to enable the endpoint."
     )
     for title, listed in SUBJECTS.items():
-        rows = [(code(each.name), each.kind, code(*each.labels), ", ".join(each.of), each.help) for each in listed]
-        yield from (f"## {title}", table(("Metric", "Type", "Labels", "Source", "Description"), rows))
+        rows = [
+            (code(each.name), each.kind, code(*each.labels), ", ".join(each.of), each.help)
+            for each in listed
+        ]
+        yield from (
+            f"## {title}",
+            table(("Metric", "Type", "Labels", "Source", "Description"), rows),
+        )
 
 
 def errors() -> Blocks:
     yield exit_codes.page().rstrip()
 
 
-PAGES: tuple[Callable[[], Blocks], ...] = (python, cli, configuration, metrics, errors, limits, testing, core)
+PAGES: tuple[Callable[[], Blocks], ...] = (
+    python,
+    cli,
+    configuration,
+    metrics,
+    errors,
+    limits,
+    testing,
+    core,
+)
 
 
 def main(folder: Path = FOLDER) -> None:
     folder.mkdir(exist_ok=True)
     for page in PAGES:
-        (folder / f"{page.__name__}.md").write_text("\n\n".join([*filter(None, page()), NOTICE]) + "\n", encoding="utf-8")
+        (folder / f"{page.__name__}.md").write_text(
+            "\n\n".join([*filter(None, page()), NOTICE]) + "\n", encoding="utf-8"
+        )
 
 
 if __name__ == "__main__":

@@ -1,4 +1,6 @@
-"""Gathers the pages of the site in `build/pages`, each where it is in the tree, so that links between them hold (`make docs`)."""
+"""Gathers the pages of the site in `build/pages`, each where it is in the tree, so that links
+between them hold (`make docs`).
+"""
 
 from __future__ import annotations
 
@@ -9,16 +11,34 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 PAGES = ROOT / "build" / "pages"
 SHOWN = (".md", ".png", ".svg", ".html", ".css", ".js")
-UNSEARCHED = ("specs/cases.md", "specs/coverage.md", "specs/mutants.md", "specs/invariants.md", "docs/reference/core.md")
+UNSEARCHED = (
+    "specs/cases.md",
+    "specs/coverage.md",
+    "specs/mutants.md",
+    "specs/invariants.md",
+    "docs/reference/core.md",
+)
 """Long lists of identifiers, which would displace the manual in search results."""
 
 
 def main() -> None:
     shutil.rmtree(PAGES, ignore_errors=True)
     tracked = subprocess.run(
-        ["git", "ls-files", "--cached", "--others", "--exclude-standard", "*.md", "LICENSE", "docs"],
-        cwd=ROOT, capture_output=True, text=True, check=True,
-    ).stdout.splitlines()  # fmt: skip
+        [
+            "git",
+            "ls-files",
+            "--cached",
+            "--others",
+            "--exclude-standard",
+            "*.md",
+            "LICENSE",
+            "docs",
+        ],
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        check=True,
+    ).stdout.splitlines()
     for name in tracked:
         if name.endswith((*SHOWN, "LICENSE")):
             (PAGES / name).parent.mkdir(parents=True, exist_ok=True)
@@ -26,10 +46,14 @@ def main() -> None:
     for path in PAGES.rglob("*.md"):
         source = path.read_text(encoding="utf-8")
         if path.relative_to(PAGES).as_posix() in UNSEARCHED:
-            path.write_text(source := f"---\nsearch:\n  exclude: true\n---\n{source}", encoding="utf-8")
+            path.write_text(
+                source := f"---\nsearch:\n  exclude: true\n---\n{source}", encoding="utf-8"
+            )
         if "```mermaid" in source:  # the script is large, so only pages with a diagram load it
             up = "../" * len(path.parent.relative_to(PAGES).parts)
-            path.write_text(f'{source}\n<script src="{up}mermaid.min.js"></script>\n', encoding="utf-8")
+            path.write_text(
+                f'{source}\n<script src="{up}mermaid.min.js"></script>\n', encoding="utf-8"
+            )
     files = ROOT / "docs" / "learn" / "play" / "files"
     if files.is_dir():
         shutil.copytree(files, PAGES / files.relative_to(ROOT))

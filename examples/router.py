@@ -3,9 +3,10 @@
     python examples/router.py --port 8000 http://127.0.0.1:8001 http://127.0.0.1:8002
     python examples/router.py --prefill http://127.0.0.1:8001 http://127.0.0.1:8002
 
-The router tracks each engine's load and the prefixes that it has seen, and `pinfold.advise` weighs the two. An engine that fails
-before it responds is skipped for a while. With `--prefill`, a prefill engine computes each prompt first, and the decode engine
-loads the KV from pinfold (docs/engines/vllm.md). Needs only pinfold and the standard library.
+The router tracks each engine's load and the prefixes that it has seen, and `pinfold.advise` weighs
+the two. An engine that fails before it responds is skipped for a while. With `--prefill`, a prefill
+engine computes each prompt first, and the decode engine loads the KV from pinfold
+(docs/engines/vllm.md). Needs only pinfold and the standard library.
 """
 
 from __future__ import annotations
@@ -72,13 +73,27 @@ class Router:
         self._number = 0
 
     def ranked(self, pieces: list[GroupId]) -> list[tuple[Engine, float]]:
-        """The engines, best first, each with the time that the request will keep it busy; those that were away come last."""
+        """The engines, best first, each with the time that the request will keep it busy; those
+        that were away come last.
+        """
         with self._lock:
             self._number += 1
-            known = {piece: ("", Tier.DRAM) for piece in pieces if any(piece in engine.seen for engine in self.engines.values())}
-            workers = [pinfold.Worker(one.url, has=one.seen, waiting_ms=one.busy_ms) for one in self.engines.values()]
-            found = pinfold.advise(pieces, workers, known, policy=self.policy, costs=COSTS, number=self._number)
-            ranked = [(self.engines[one.worker], one.compute_ms + one.move_ms + COSTS.compute) for one in found]
+            known = {
+                piece: ("", Tier.DRAM)
+                for piece in pieces
+                if any(piece in engine.seen for engine in self.engines.values())
+            }
+            workers = [
+                pinfold.Worker(one.url, has=one.seen, waiting_ms=one.busy_ms)
+                for one in self.engines.values()
+            ]
+            found = pinfold.advise(
+                pieces, workers, known, policy=self.policy, costs=COSTS, number=self._number
+            )
+            ranked = [
+                (self.engines[one.worker], one.compute_ms + one.move_ms + COSTS.compute)
+                for one in found
+            ]
             return sorted(ranked, key=lambda one: one[0].away_until > monotonic())
 
     def begins(self, engine: Engine, pieces: list[GroupId], busy_ms: float) -> None:
@@ -114,7 +129,9 @@ class Handler(BaseHTTPRequestHandler):
         self._forward(body, pieces)
 
     def _prefilled(self, request: dict[str, Any], pieces: list[GroupId]) -> bytes | None:
-        """Run the prefill, and return the request with the parameters that make the decode engine wait for its chunks."""
+        """Run the prefill, and return the request with the parameters that make the decode engine
+        wait for its chunks.
+        """
         dropped = "stream", "stream_options", "max_completion_tokens", "min_tokens", "n"
         short = {name: value for name, value in request.items() if name not in dropped}
         short |= {"max_tokens": 1, "kv_transfer_params": {"do_remote_decode": True}}
@@ -126,7 +143,9 @@ class Handler(BaseHTTPRequestHandler):
                 reply = answer and json.load(answer)
             self.prefill.ends(engine, busy_ms, failed=reply is None)
             if reply is not None:
-                return json.dumps(request | {"kv_transfer_params": reply.get("kv_transfer_params")}).encode()
+                return json.dumps(
+                    request | {"kv_transfer_params": reply.get("kv_transfer_params")}
+                ).encode()
         return None  # the decode engine computes the prompt itself
 
     def _forward(self, body: bytes, pieces: list[GroupId]) -> None:
@@ -172,9 +191,15 @@ class Handler(BaseHTTPRequestHandler):
         """Quiet."""
 
 
-def serve(urls: list[str], port: int = 0, policy: str = "cost", prefill: Sequence[str] = ()) -> ThreadingHTTPServer:
+def serve(
+    urls: list[str], port: int = 0, policy: str = "cost", prefill: Sequence[str] = ()
+) -> ThreadingHTTPServer:
     """Listens on loopback; `serve_forever` answers."""
-    handler = type("Handler", (Handler,), {"router": Router(urls, policy), "prefill": Router(list(prefill), policy)})
+    handler = type(
+        "Handler",
+        (Handler,),
+        {"router": Router(urls, policy), "prefill": Router(list(prefill), policy)},
+    )
     return ThreadingHTTPServer(("127.0.0.1", port), handler)
 
 
@@ -182,8 +207,16 @@ if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("engines", nargs="+", metavar="URL")
     parser.add_argument("--port", type=int, default=8000)
-    parser.add_argument("--policy", default="cost", help="cost, locality, least_loaded, power_of_two, round_robin")
-    parser.add_argument("--prefill", action="append", default=[], metavar="URL", help="a prefill engine; may be repeated")
+    parser.add_argument(
+        "--policy", default="cost", help="cost, locality, least_loaded, power_of_two, round_robin"
+    )
+    parser.add_argument(
+        "--prefill",
+        action="append",
+        default=[],
+        metavar="URL",
+        help="a prefill engine; may be repeated",
+    )
     told = parser.parse_args()
     with serve(told.engines, told.port, told.policy, told.prefill) as server:
         print(f"http://127.0.0.1:{server.server_port}", flush=True)

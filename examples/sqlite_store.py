@@ -1,6 +1,7 @@
-"""A metadata store on SQLite. `tests/backends/test_store_sqlite.py` runs the conformance suite on it.
+"""A metadata store on SQLite. `tests/backends/test_store_sqlite.py` runs the conformance suite on
+it.
 
-    DirectoryProcess(settings, log, open_store=lambda: SqliteStore("metadata.db", RECORD_TYPES)).run()
+DirectoryProcess(settings, log, open_store=lambda: SqliteStore("metadata.db", RECORD_TYPES)).run()
 """
 
 from __future__ import annotations
@@ -12,7 +13,14 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
-from pinfold.backends.base import MetadataStore, StoreClosed, StoreError, StoreFenced, StoreIdentity, StoreUncertain
+from pinfold.backends.base import (
+    MetadataStore,
+    StoreClosed,
+    StoreError,
+    StoreFenced,
+    StoreIdentity,
+    StoreUncertain,
+)
 from pinfold.backends.metadata.records import RecordCodec
 from pinfold.core.directory.state import FORMAT
 from pinfold.core.driver import Outcome
@@ -27,12 +35,21 @@ class SqliteStore(MetadataStore):
         self._unusable: StoreError | None = None
         self.db = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
         self.db.execute("PRAGMA journal_mode = WAL")
-        self.db.execute("PRAGMA synchronous = FULL")  # with NORMAL, a power failure can lose the last commits
+        # With NORMAL, a power failure can lose the last commits.
+        self.db.execute("PRAGMA synchronous = FULL")
         with self.transaction():
-            self.db.execute("CREATE TABLE IF NOT EXISTS records (key BLOB PRIMARY KEY, value BLOB) WITHOUT ROWID")
+            self.db.execute(
+                "CREATE TABLE IF NOT EXISTS records (key BLOB PRIMARY KEY, value BLOB) WITHOUT "
+                "ROWID"
+            )
             self.db.execute("CREATE TABLE IF NOT EXISTS store (id TEXT, term INTEGER)")
-            self.db.execute("INSERT INTO store SELECT ?, 0 WHERE NOT EXISTS (SELECT * FROM store)", (uuid.uuid4().hex,))
-        self._identity = StoreIdentity(self.db.execute("SELECT id FROM store").fetchone()[0], medium="SQLite")
+            self.db.execute(
+                "INSERT INTO store SELECT ?, 0 WHERE NOT EXISTS (SELECT * FROM store)",
+                (uuid.uuid4().hex,),
+            )
+        self._identity = StoreIdentity(
+            self.db.execute("SELECT id FROM store").fetchone()[0], medium="SQLite"
+        )
 
     @property
     def identity(self) -> StoreIdentity:
@@ -68,8 +85,12 @@ class SqliteStore(MetadataStore):
             with self.transaction():
                 if self.term != self._own_term:
                     raise StoreFenced(f"term {self.term} has claimed the store")
-                self.db.executemany("REPLACE INTO records VALUES (?, ?)", [row for row in rows.items() if row[1]])
-                self.db.executemany("DELETE FROM records WHERE key = ?", [(key,) for key in rows if not rows[key]])
+                self.db.executemany(
+                    "REPLACE INTO records VALUES (?, ?)", [row for row in rows.items() if row[1]]
+                )
+                self.db.executemany(
+                    "DELETE FROM records WHERE key = ?", [(key,) for key in rows if not rows[key]]
+                )
                 outcome = Outcome.UNKNOWN  # a COMMIT that fails may still have reached the disk
         except sqlite3.Error as error:
             self.failure = StoreError(f"{self.path}: {error}")
@@ -82,7 +103,9 @@ class SqliteStore(MetadataStore):
     def scan(self) -> Iterator[tuple[str, Any, Any]]:
         self._check_usable()
         with closing(sqlite3.connect(self.path, check_same_thread=False)) as snapshot:
-            yield from self._codec.decode(snapshot.execute("SELECT key, value FROM records ORDER BY key"))
+            yield from self._codec.decode(
+                snapshot.execute("SELECT key, value FROM records ORDER BY key")
+            )
 
     def fence(self, term: int) -> None:
         self._check_usable()

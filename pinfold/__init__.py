@@ -1,16 +1,17 @@
 """pinfold is a distributed KV cache for LLM serving.
 
-Use `connect` or `connect_async` for a cluster, and `LocalCache` for a cache inside one process. Importing the package requires
-only attrs.
+Use `connect` or `connect_async` for a cluster, and `LocalCache` for a cache inside one process.
+Importing the package requires only attrs.
 
-`pinfold.core` holds the protocol as three deterministic, I/O-free state machines. `pinfold.backends` has the metadata stores and
-storage tiers, `pinfold.transport` the networking, and `pinfold.packing` the serialization.
+`pinfold.core` holds the protocol as three deterministic, I/O-free state machines.
+`pinfold.backends` has the metadata stores and storage tiers, `pinfold.transport` the networking,
+and `pinfold.packing` the serialization.
 """
 
 from typing import TYPE_CHECKING
 
-from . import moved as _moved  # noqa: F401  installs the old import paths
-from .core.answers import (
+from pinfold import moved as _moved  # noqa: F401  installs the old import paths
+from pinfold.core.answers import (
     Awaited,
     CommandCancelled,
     CopyLine,
@@ -45,33 +46,45 @@ from .core.answers import (
     Route,
     StatusReport,
 )
-from .core.client.calls import Done, GotGroup, PutDone
-from .core.client.state import ClientConfig, Degradation
-from .core.commands import Spec
-from .core.errors import PinfoldError, Refusal, RefusalError, WorldError
-from .core.ids import Cause, CopyId, HoldId, HoldKind, Key, Layout, MovePolicy, Reason, Role, State, Tier
-from .core.limits import TenantLimits
-from .core.reports import Part, Symptom, TierFill
-from .core.requests import NodeStatus
-from .platforms import IS_LINUX
+from pinfold.core.client.calls import Done, GotGroup, PutDone
+from pinfold.core.client.state import ClientConfig, Degradation
+from pinfold.core.commands import Spec
+from pinfold.core.errors import PinfoldError, Refusal, RefusalError, WorldError
+from pinfold.core.ids import (
+    Cause,
+    CopyId,
+    HoldId,
+    HoldKind,
+    Key,
+    Layout,
+    MovePolicy,
+    Reason,
+    Role,
+    State,
+    Tier,
+)
+from pinfold.core.limits import TenantLimits
+from pinfold.core.reports import Part, Symptom, TierFill
+from pinfold.core.requests import NodeStatus
+from pinfold.platforms import IS_LINUX
 
 if TYPE_CHECKING or IS_LINUX:
-    from .backends.base import StoreError
-    from .backends.tier import TierError
-    from .client import Connection, connect
-    from .client.advice import Advice, Costs, Worker, advise
-    from .client.aio import AsyncConnection, AsyncWriter, connect_async
-    from .client.keys import chain_keys
-    from .client.loop import CallFailed, ConnectionEnded
-    from .client.writer import Writer
-    from .local import LocalCache
-    from .settings.sources import ConfigError
-    from .transport.base import MisuseError
-    from .transport.regions import shared_buffer
+    from pinfold.backends.base import StoreError
+    from pinfold.backends.tier import TierError
+    from pinfold.client import Connection, connect
+    from pinfold.client.advice import Advice, Costs, Worker, advise
+    from pinfold.client.aio import AsyncConnection, AsyncWriter, connect_async
+    from pinfold.client.keys import chain_keys
+    from pinfold.client.loop import CallFailed, ConnectionEnded
+    from pinfold.client.writer import Writer
+    from pinfold.local import LocalCache
+    from pinfold.settings.sources import ConfigError
+    from pinfold.transport.base import MisuseError
+    from pinfold.transport.regions import shared_buffer
 else:
 
     def __getattr__(name):
-        from .platforms import require_linux
+        from pinfold.platforms import require_linux
 
         if name in __all__:
             require_linux(f"pinfold.{name}")
@@ -79,16 +92,84 @@ else:
 
 
 __all__ = [
-    "Advice", "AsyncConnection", "AsyncWriter", "Awaited", "CallFailed", "Cause", "ClientConfig", "CommandCancelled",
-    "ConfigError", "Connection", "ConnectionEnded", "CopyId", "CopyLine", "Costs", "Created", "Degradation", "Described", "Done",
-    "DrainAccepted", "EvictAccepted", "Exists", "Explained", "GotGroup", "GroupLine", "HoldId", "HoldKind", "HoldLine", "Holder",
-    "HotChain", "Joined", "Key", "Layout", "LimitsSet",
-    "Listed", "LocalCache", "Located", "Missing", "MisuseError", "MoveAccepted", "MoveCancelled",
-    "MovePolicy", "NodeLine", "NodeStatus", "Part", "PinfoldError", "Pinned", "PrefixPinned", "PurgeAccepted", "PutDone",
-    "Reason", "Referred", "Refusal", "RefusalError", "Refused", "Released", "Replica", "ReplicaAccepted", "ReplicaDropped",
-    "RequestReleased", "Role", "Route", "Spec", "State", "StatusReport", "StoreError", "Symptom", "TenantLimits",
-    "Tier", "TierError", "TierFill",
-    "Worker", "WorldError", "Writer", "advise", "chain_keys", "connect", "connect_async", "shared_buffer",
-]  # fmt: skip
+    "Advice",
+    "AsyncConnection",
+    "AsyncWriter",
+    "Awaited",
+    "CallFailed",
+    "Cause",
+    "ClientConfig",
+    "CommandCancelled",
+    "ConfigError",
+    "Connection",
+    "ConnectionEnded",
+    "CopyId",
+    "CopyLine",
+    "Costs",
+    "Created",
+    "Degradation",
+    "Described",
+    "Done",
+    "DrainAccepted",
+    "EvictAccepted",
+    "Exists",
+    "Explained",
+    "GotGroup",
+    "GroupLine",
+    "HoldId",
+    "HoldKind",
+    "HoldLine",
+    "Holder",
+    "HotChain",
+    "Joined",
+    "Key",
+    "Layout",
+    "LimitsSet",
+    "Listed",
+    "LocalCache",
+    "Located",
+    "Missing",
+    "MisuseError",
+    "MoveAccepted",
+    "MoveCancelled",
+    "MovePolicy",
+    "NodeLine",
+    "NodeStatus",
+    "Part",
+    "PinfoldError",
+    "Pinned",
+    "PrefixPinned",
+    "PurgeAccepted",
+    "PutDone",
+    "Reason",
+    "Referred",
+    "Refusal",
+    "RefusalError",
+    "Refused",
+    "Released",
+    "Replica",
+    "ReplicaAccepted",
+    "ReplicaDropped",
+    "RequestReleased",
+    "Role",
+    "Route",
+    "Spec",
+    "State",
+    "StatusReport",
+    "StoreError",
+    "Symptom",
+    "TenantLimits",
+    "Tier",
+    "TierError",
+    "TierFill",
+    "Worker",
+    "WorldError",
+    "Writer",
+    "advise",
+    "chain_keys",
+    "connect",
+    "connect_async",
+    "shared_buffer",
+]
 
 __version__ = "0.1.0.dev0"

@@ -1,5 +1,5 @@
 """`python -m pinfold` is the command `pinfold`."""
 
-from .cli import main
+from pinfold.cli import main
 
 raise SystemExit(main())

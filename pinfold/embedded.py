@@ -6,7 +6,8 @@
     cluster.crash_node("n1"); cluster.restart_node("n1")
     cluster.check()                                           # checks every invariant
 
-Used for embedding, tests, lessons and `pinfold replay --embedded`. The same seed and calls give identical results.
+Used for embedding, tests, lessons and `pinfold replay --embedded`. The same seed and calls give
+identical results.
 """
 
 from __future__ import annotations
@@ -16,23 +17,23 @@ from typing import Any
 
 from attrs import define, field
 
-from .backends.metadata.memory import MemoryStore
-from .backends.tiers.bytework import InlineByteWork
-from .core.agreement import Finding, audit
-from .core.client import Client, calls
-from .core.client.state import ClientConfig
-from .core.directory import Directory, invariants
-from .core.directory.state import DURABLE, RECORD_TYPES, DirectoryConfig, DirectoryState
-from .core.driver import Driver
-from .core.effects import META
-from .core.errors import InvariantViolation, WorldError
-from .core.events import Tick
-from .core.ids import NodeName, Peer, Tier
-from .core.node import Node
-from .core.node.invariants import check_node
-from .core.node.state import NodeConfig, TierRoom
-from .transport.inproc import PERFECT, Faults, InprocWire, Port
-from .transport.virtual import VirtualTime
+from pinfold.backends.metadata.memory import MemoryStore
+from pinfold.backends.tiers.executor import InlineByteWork
+from pinfold.core.audit import Finding, audit
+from pinfold.core.client import Client, calls
+from pinfold.core.client.state import ClientConfig
+from pinfold.core.directory import Directory, invariants
+from pinfold.core.directory.state import DURABLE, RECORD_TYPES, DirectoryConfig, DirectoryState
+from pinfold.core.driver import Driver
+from pinfold.core.effects import META
+from pinfold.core.errors import InvariantViolation, WorldError
+from pinfold.core.events import Tick
+from pinfold.core.ids import NodeName, Peer, Tier
+from pinfold.core.node import Node
+from pinfold.core.node.invariants import check_node
+from pinfold.core.node.state import NodeConfig, TierRoom
+from pinfold.transport.inproc import PERFECT, Faults, InprocWire, Port
+from pinfold.transport.virtual_time import VirtualTime
 
 DIRECTORY = Peer("directory/0")
 
@@ -76,15 +77,29 @@ class _Replies:
 
 
 class EmbeddedCluster(VirtualTime):
-    """The cluster. `tiers_of(node name)` supplies a node's tiers and `stores` the shared stores. By default no data is stored."""
+    """The cluster.
+
+    `tiers_of(node name)` supplies a node's tiers and `stores` the shared stores. By default no data
+    is stored.
+    """
 
     def __init__(
-        self, config: EmbeddedConfig, *, store: MemoryStore | None = None,
-        tiers_of: Callable[[str], Mapping[Tier, Any]] | None = None, stores: Mapping[NodeName, Any] | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        config: EmbeddedConfig,
+        *,
+        store: MemoryStore | None = None,
+        tiers_of: Callable[[str], Mapping[Tier, Any]] | None = None,
+        stores: Mapping[NodeName, Any] | None = None,
+    ) -> None:
         self.config = config
-        self.wire = InprocWire(seed=config.seed, faults=config.faults, through_codec=config.through_codec)
-        self.store = store if store is not None else MemoryStore(RECORD_TYPES, store_id="embedded", check=config.checks)
+        self.wire = InprocWire(
+            seed=config.seed, faults=config.faults, through_codec=config.through_codec
+        )
+        self.store = (
+            store
+            if store is not None
+            else MemoryStore(RECORD_TYPES, store_id="embedded", check=config.checks)
+        )
         self.members: dict[str, Member] = {}
         self.boots: dict[str, int] = {}
         self._tiers_of = tiers_of
@@ -93,12 +108,16 @@ class EmbeddedCluster(VirtualTime):
         for name in config.nodes:
             self.start_node(name)
 
-    # ---- life and death --------------------------------------------------------------------------------------
+    # ---- life and death
 
     def start_directory(self) -> None:
         """Start the directory from its metadata store, in a new term."""
         tables = self.store.load()
-        state = Directory.load(tables) if tables.get(META) else Directory.blank(self.store.identity.store_id)
+        state = (
+            Directory.load(tables)
+            if tables.get(META)
+            else Directory.blank(self.store.identity.store_id)
+        )
         directory = Directory(self.config.directory, state)
         port = self.wire.port(DIRECTORY)
         member = Member(Driver(directory, store=self.store, wire=port), port, directory)
@@ -119,7 +138,9 @@ class EmbeddedCluster(VirtualTime):
         node = Node(self.node_config(name), f"{name}-{boot}")
         bytework = self._bytework(name)
         port = self.wire.port(f"node/{name}")
-        self.members[f"node/{name}"] = member = Member(Driver(node, wire=port, bytework=bytework), port, node, bytework)
+        self.members[f"node/{name}"] = member = Member(
+            Driver(node, wire=port, bytework=bytework), port, node, bytework
+        )
         self._step(member, Tick())
 
     def node_config(self, name: str) -> NodeConfig:
@@ -127,21 +148,29 @@ class EmbeddedCluster(VirtualTime):
         rooms = tuple(TierRoom(tier, slots) for tier, slots in self.config.tiers)
         stores = tuple(spec.name for spec in self.config.directory.stores)
         return NodeConfig(
-            NodeName(name), Peer(f"node/{name}"), (DIRECTORY,), rooms, stores, group_slots=self.config.group_slots,
-            heartbeat_ms=self.config.heartbeat_ms, inventory_ms=self.config.inventory_ms,
-        )  # fmt: skip
+            NodeName(name),
+            Peer(f"node/{name}"),
+            (DIRECTORY,),
+            rooms,
+            stores,
+            group_slots=self.config.group_slots,
+            heartbeat_ms=self.config.heartbeat_ms,
+            inventory_ms=self.config.inventory_ms,
+        )
 
     def _bytework(self, name: str) -> InlineByteWork:
         if self._shared is None:
-            from .backends.tiers.memory_tier import MemoryTier, PhantomTier
+            from pinfold.backends.tiers.memory_tier import MemoryTier, PhantomTier
 
             tier = MemoryTier if self.config.with_bytes else PhantomTier
             self._shared = {spec.name: tier() for spec in self.config.directory.stores}
         if self._tiers_of is not None:
             return InlineByteWork(self._tiers_of(name), self._shared)
         if not self.config.with_bytes:
-            return InlineByteWork.without_bytes((tier for tier, _ in self.config.tiers), self._shared)
-        from .backends.tiers.memory_tier import MemoryTier
+            return InlineByteWork.without_bytes(
+                (tier for tier, _ in self.config.tiers), self._shared
+            )
+        from pinfold.backends.tiers.memory_tier import MemoryTier
 
         return InlineByteWork({tier: MemoryTier() for tier, _ in self.config.tiers}, self._shared)
 
@@ -166,7 +195,7 @@ class EmbeddedCluster(VirtualTime):
         self.wire.remove(client)
         del self.members[client]
 
-    # ---- time ------------------------------------------------------------------------------------------------
+    # ---- time
 
     def _round(self) -> bool:
         busy = False
@@ -191,7 +220,12 @@ class EmbeddedCluster(VirtualTime):
     def _tick(self, member: Member) -> bool:
         self._step(member, Tick())
         alarm = member.driver.alarm
-        return alarm is None or alarm > self.now or member.driver.holding > 0 or self.wire.in_flight > 0
+        return (
+            alarm is None
+            or alarm > self.now
+            or member.driver.holding > 0
+            or self.wire.in_flight > 0
+        )
 
     def _step(self, member: Member, event: Any) -> None:
         self.count_step()
@@ -208,7 +242,7 @@ class EmbeddedCluster(VirtualTime):
             if member.driver.alarm is not None:
                 yield member.driver.alarm
 
-    # ---- calls -----------------------------------------------------------------------------------------------
+    # ---- calls
 
     def tell(self, client: str, event: Any) -> None:
         """Deliver an event (`Call`, `CancelCall`) to a client."""
@@ -228,10 +262,12 @@ class EmbeddedCluster(VirtualTime):
                     return message
             later = self.next_ms()
             if later is None:
-                raise WorldError(f"deadlock: call {number} has no response and no events are pending")
+                raise WorldError(
+                    f"deadlock: call {number} has no response and no events are pending"
+                )
             self.now = later
 
-    # ---- looking ---------------------------------------------------------------------------------------------
+    # ---- looking
 
     @property
     def directory(self) -> Directory:
@@ -249,7 +285,9 @@ class EmbeddedCluster(VirtualTime):
         return machine
 
     def check(self) -> None:
-        """Check all invariants, and that the metadata store matches the directory's state (DUR-1)."""
+        """Check all invariants, and that the metadata store matches the directory's state
+        (DUR-1).
+        """
         invariants.check_all(self.state, self.config.directory)
         for member in self.members.values():
             if isinstance(member.machine, Node):
@@ -257,7 +295,9 @@ class EmbeddedCluster(VirtualTime):
         again = Directory.load(self.store.load())
         for table in DURABLE:
             if getattr(again, table) != getattr(self.state, table):
-                raise InvariantViolation("DUR-1", f"{table} in the store differ from those in memory")
+                raise InvariantViolation(
+                    "DUR-1", f"{table} in the store differ from those in memory"
+                )
 
     def findings(self) -> list[Finding]:
         """Return inconsistencies between the directory and the nodes. Empty at quiescence."""

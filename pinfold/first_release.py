@@ -1,7 +1,9 @@
-"""Converts data of the first release (record format 2, block file format 1). No other module knows these formats.
+"""Converts data of the first release (record format 2, block file format 1). No other module knows
+these formats.
 
-Every converted file is first written to a staging folder beside its original. Only when all have succeeded do they replace
-their originals, each by one rename, so a run that is interrupted there is completed by the next one.
+Every converted file is first written to a staging folder beside its original. Only when all have
+succeeded do they replace their originals, each by one rename, so a run that is interrupted there is
+completed by the next one.
 """
 
 from __future__ import annotations
@@ -16,21 +18,37 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Final
 
-from .backends.base import StoreIdentity, StoreVersion
-from .backends.checksums import best, checksum
-from .backends.locks import WriterLock
-from .backends.metadata import lmdb_place
-from .backends.metadata.lmdb import LmdbStore
-from .backends.tiers import blockfile, ssd
-from .core import effects
-from .core.commands import Spec
-from .core.directory import Directory, restoring
-from .core.directory.state import FORMAT, RECORD_TYPES, DirectoryConfig, GroupRecord, Meta, Node
-from .core.driver import Outcome
-from .core.errors import WorldError
-from .core.evolve import evolve
-from .core.ids import AUTHORITATIVE, NO_COPY, REMOTE, CopyId, GroupId, group_id, manifest_hash
-from .core.plain import pack, unpack
+from pinfold.backends.base import StoreIdentity, StoreVersion
+from pinfold.backends.checksums import best, checksum
+from pinfold.backends.locks import WriterLock
+from pinfold.backends.metadata import lmdb_folder
+from pinfold.backends.metadata.lmdb import LmdbStore
+from pinfold.backends.tiers import blockfile, ssd
+from pinfold.core import effects
+from pinfold.core.commands import Spec
+from pinfold.core.directory import Directory
+from pinfold.core.directory.recovery import restoration
+from pinfold.core.directory.state import (
+    FORMAT,
+    RECORD_TYPES,
+    DirectoryConfig,
+    GroupRecord,
+    Meta,
+    Node,
+)
+from pinfold.core.driver import Outcome
+from pinfold.core.errors import WorldError
+from pinfold.core.evolve import evolve
+from pinfold.core.ids import (
+    AUTHORITATIVE,
+    NO_COPY,
+    REMOTE,
+    CopyId,
+    GroupId,
+    group_id,
+    manifest_hash,
+)
+from pinfold.core.plain import pack, unpack
 
 STAGING: Final = ".migrating"
 PREAMBLE: Final = struct.Struct("<8sHHIIIQ")
@@ -46,12 +64,31 @@ class CannotMigrate(WorldError):
 
 
 def migrate(data: Path) -> tuple[int, int]:
-    """Convert everything below `data`. Returns the numbers of block files and of metadata stores converted."""
-    paths = [Path(folder, name) for folder, _, names in os.walk(data, followlinks=True) for name in sorted(names)]
-    for lock in [path for path in paths if path.name in (lmdb_place.LOCK_NAME, ssd.LOCK_NAME) and WriterLock.is_held(path)]:
+    """Convert everything below `data`.
+
+    Returns the numbers of block files and of metadata stores converted.
+    """
+    paths = [
+        Path(folder, name)
+        for folder, _, names in os.walk(data, followlinks=True)
+        for name in sorted(names)
+    ]
+    for lock in [
+        path
+        for path in paths
+        if path.name in (lmdb_folder.LOCK_NAME, ssd.LOCK_NAME) and WriterLock.is_held(path)
+    ]:
         raise CannotMigrate(f"{lock.parent} is in use: stop the cluster first")
     paths = [path for path in paths if path.parent.name != STAGING]
-    paths = list(dict.fromkeys([path.resolve() for path in paths if path.suffix == ".blocks" or path.name == "data.mdb"]))
+    paths = list(
+        dict.fromkeys(
+            [
+                path.resolve()
+                for path in paths
+                if path.suffix == ".blocks" or path.name == "data.mdb"
+            ]
+        )
+    )
     with ExitStack() as cleanup:
         for folder in {path.parent / STAGING for path in paths}:
             shutil.rmtree(folder, ignore_errors=True)
@@ -74,10 +111,16 @@ def _staged(path: Path) -> Path:
 
 
 def _stage(paths: list[Path]) -> tuple[list[Path], list[Path]]:
-    headers = {path: header for path in paths if path.suffix == ".blocks" and (header := _header(path))}
-    stores = {path: found for path in paths if path.suffix == ".mdb" and (found := _records(path.parent))}
+    headers = {
+        path: header for path in paths if path.suffix == ".blocks" and (header := _header(path))
+    }
+    stores = {
+        path: found for path in paths if path.suffix == ".mdb" and (found := _records(path.parent))
+    }
     specs = [header["spec"] for header in headers.values()]
-    specs += [record[0][1] for _, tables in stores.values() for record in tables[effects.GROUPS].values()]
+    specs += [
+        record[0][1] for _, tables in stores.values() for record in tables[effects.GROUPS].values()
+    ]
     ids = _new_ids([_spec(spec) for spec in specs])
     converted = dict([_convert_file(path, header, ids) for path, header in headers.items()])
     for path, (identity, tables) in stores.items():
@@ -98,29 +141,43 @@ def _new_ids(specs: list[Spec]) -> dict[GroupId | None, GroupId]:
     old: dict[GroupId, GroupId] = {}
     for spec in specs:
         if old.setdefault(group_id(spec.key), spec.group) != spec.group:
-            raise CannotMigrate(f"two groups would both have the key {spec.key}: evict {spec.group.hex()} with the old release")
+            raise CannotMigrate(
+                f"two groups would both have the key {spec.key}: evict {spec.group.hex()} with "
+                "the old release"
+            )
     return {before: after for after, before in old.items()}
 
 
 def _damaged(path: Path) -> CannotMigrate:
-    return CannotMigrate(f"{path} is corrupt: delete it and run the command again. Nothing was changed")
+    return CannotMigrate(
+        f"{path} is corrupt: delete it and run the command again. Nothing was changed"
+    )
 
 
 def _header(path: Path) -> dict[str, Any] | None:
     """The header of a block file of format 1; None for another format."""
     with path.open("rb") as file:
-        magic, version, _, offset, length, expected, size = PREAMBLE.unpack(file.read(PREAMBLE.size).ljust(PREAMBLE.size))
+        magic, version, _, offset, length, expected, size = PREAMBLE.unpack(
+            file.read(PREAMBLE.size).ljust(PREAMBLE.size)
+        )
         if magic != blockfile.MAGIC or version != 1:
             return None
         rest = file.read(max(0, min(offset, blockfile.HEADER_BYTES_MAX) - PREAMBLE.size))
     if zlib.crc32(PREAMBLE.pack(magic, version, 0, offset, length, 0, size) + rest) != expected:
         raise _damaged(path)
-    header = json.loads(rest[:length], object_hook=lambda value: bytes.fromhex(value["hex"]) if "hex" in value else value)
+    header = json.loads(
+        rest[:length],
+        object_hook=lambda value: bytes.fromhex(value["hex"]) if "hex" in value else value,
+    )
     return {**header, "offset": offset}
 
 
-def _convert_file(path: Path, header: dict[str, Any], ids: dict[GroupId | None, GroupId]) -> tuple[CopyId, tuple[Spec, bytes]]:
-    """Verify the blocks, and checksum them as a put does today, so that putting the same data again succeeds."""
+def _convert_file(
+    path: Path, header: dict[str, Any], ids: dict[GroupId | None, GroupId]
+) -> tuple[CopyId, tuple[Spec, bytes]]:
+    """Verify the blocks, and checksum them as a put does today, so that putting the same data again
+    succeeds.
+    """
     copy, old = CopyId(*header["copy"]), _spec(header["spec"])
     spec = evolve(old, group=ids[old.group], parent=ids.get(old.parent))
     _staged(path).parent.mkdir(mode=0o700, exist_ok=True)
@@ -145,30 +202,54 @@ def _convert_file(path: Path, header: dict[str, Any], ids: dict[GroupId | None, 
 def _records(folder: Path) -> tuple[StoreIdentity, Tables] | None:
     """The plain records of a store of format 2; None for another format."""
     try:
-        with LmdbStore(folder, dict.fromkeys(RECORD_TYPES, tuple), readonly=True, versions=2) as store:
+        with LmdbStore(
+            folder, dict.fromkeys(RECORD_TYPES, tuple), readonly=True, versions=2
+        ) as store:
             tables = store.load()
             return (store.identity, tables) if tables[effects.META] else None
     except StoreVersion:
         return None
 
 
-def _convert_store(path: Path, identity: StoreIdentity, old: Tables, files: dict[CopyId, tuple[Spec, bytes]]) -> None:
-    """As after a restore, nodes and shared stores report their groups. Objects converted in this run are recorded at once."""
-    nodes = {name: unpack(Node, [*record[:NODE_FIELDS], 0]) for name, record in old[effects.NODES].items()}
-    tables: Tables = {effects.META: {effects.META: Meta(*old[effects.META][effects.META])}, effects.NODES: nodes}
+def _convert_store(
+    path: Path, identity: StoreIdentity, old: Tables, files: dict[CopyId, tuple[Spec, bytes]]
+) -> None:
+    """As after a restore, nodes and shared stores report their groups.
+
+    Objects converted in this run are recorded at once.
+    """
+    nodes = {
+        name: unpack(Node, [*record[:NODE_FIELDS], 0])
+        for name, record in old[effects.NODES].items()
+    }
+    tables: Tables = {
+        effects.META: {effects.META: Meta(*old[effects.META][effects.META])},
+        effects.NODES: nodes,
+    }
     groups = tables[effects.GROUPS] = {}
     for (old_id, old_spec, *rest), copies in old[effects.GROUPS].values():
         record = unpack(GroupRecord, [[old_id, pack(_spec(old_spec)), *rest], copies])
-        for copy in [copy for copy in record.copies if copy.store and copy.role is AUTHORITATIVE and copy.id in files]:
+        for copy in [
+            copy
+            for copy in record.copies
+            if copy.store and copy.role is AUTHORITATIVE and copy.id in files
+        ]:
             spec, manifest = files[copy.id]
             group = evolve(record.group, id=spec.group, spec=spec, manifest=manifest)
             group = evolve(group, state=REMOTE, target=NO_COPY, source=NO_COPY)
             groups[spec.group] = GroupRecord(group, (evolve(copy, slots=spec.slots),))
     directory = Directory(DirectoryConfig(), Directory.load(tables))
-    writes = directory.restore(0, restoring.beyond(int(time.time())), cluster=identity.store_id).persist
+    writes = directory.restore(
+        0, restoration.beyond(int(time.time())), cluster=identity.store_id
+    ).persist
     folder = _staged(path).parent
     with LmdbStore(
-        folder, RECORD_TYPES, owner=identity.owner, shard=identity.shard, store_id=identity.store_id, versions=FORMAT
+        folder,
+        RECORD_TYPES,
+        owner=identity.owner,
+        shard=identity.shard,
+        store_id=identity.store_id,
+        versions=FORMAT,
     ) as store:
         store.fence(directory.state.meta.term)
         if store.commit(writes) is not Outcome.DONE:

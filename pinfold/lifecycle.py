@@ -1,6 +1,7 @@
-"""The lifecycle, written out: `specs/lifecycle.md` is made from `core/directory/table.py` and from nothing else.
+"""The lifecycle, written out: `specs/lifecycle.md` is made from `core/directory/records/table.py`
+and from nothing else.
 
-    python -m pinfold.lifecycle > specs/lifecycle.md
+python -m pinfold.lifecycle > specs/lifecycle.md
 """
 
 from __future__ import annotations
@@ -12,20 +13,32 @@ import textwrap
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
-from .core.directory.table import ANSWERS, ROWS, TABLE, Check, On, Row, word_of
-from .core.errors import REFUSALS
-from .core.ids import Role, State
+from pinfold.core.directory.records.table import ANSWERS, ROWS, TABLE, Check, On, Row, word_of
+from pinfold.core.errors import REFUSALS
+from pinfold.core.ids import Role, State
 
 MEANINGS: Final[dict[State, tuple[str, str]]] = {
     State.WRITING: ("space reserved at the owner, blocks arriving, not sealed", "nowhere"),
-    State.LOCAL: ("the owner node has the authoritative copy, in one of its tiers", "owner, replicas"),
+    State.LOCAL: (
+        "the owner node has the authoritative copy, in one of its tiers",
+        "owner, replicas",
+    ),
     State.MIGRATING_OUT: (
-        "as LOCAL, and a copy is being made elsewhere; if the source was lost: no authoritative copy until the move ends",
+        (
+            "as LOCAL, and a copy is being made elsewhere; if the source was lost: no "
+            "authoritative copy until the move ends"
+        ),
         "source, replicas",
     ),
-    State.REMOTE: ("no node owns it; the authoritative copy is in a shared store", "store, replicas"),
+    State.REMOTE: (
+        "no node owns it; the authoritative copy is in a shared store",
+        "store, replicas",
+    ),
     State.MIGRATING_IN: ("as REMOTE, and a node is pulling it in to own it", "store, replicas"),
-    State.EVICTING: ("no authoritative copy (`reason` says why); some copies are not yet freed", "nowhere"),
+    State.EVICTING: (
+        "no authoritative copy (`reason` says why); some copies are not yet freed",
+        "nowhere",
+    ),
     State.EVICTED: ("the list of copies is empty; the record may be deleted", "nowhere"),
 }
 
@@ -61,11 +74,18 @@ EFFECTS: Final[dict[str, str]] = {
 }
 
 OTHERS: Final[dict[str, str]] = {
-    "create_others": "incoming copies become FREEING; readable ones become RETIRING and are never promoted",
+    "create_others": (
+        "incoming copies become FREEING; readable ones become RETIRING and are never promoted"
+    ),
     "move_ended_others": "unchanged; if the source was lost, as `create_others`",
     "authority_retires": "the authoritative copy becomes RETIRING for its grace period",
-    "evict_others": "held copies become RETIRING, absent ones are dropped, and the rest become FREEING",
-    "authority_gone_others": "a promoted replica becomes AUTHORITATIVE and a move's target FREEING; otherwise as `create_others`",
+    "evict_others": (
+        "held copies become RETIRING, absent ones are dropped, and the rest become FREEING"
+    ),
+    "authority_gone_others": (
+        "a promoted replica becomes AUTHORITATIVE and a move's target FREEING; otherwise as "
+        "`create_others`"
+    ),
 }
 
 ROLES: Final = """\
@@ -83,7 +103,7 @@ roles, the reason is `StaleReport`.
 HEAD: Final = """\
 # Group lifecycle
 
-Generated from `core/directory/table.py` by `python -m pinfold.lifecycle`. See also the [glossary](glossary.md) and the
+Generated from `core/directory/records/table.py` by `python -m pinfold.lifecycle`. See also the [glossary](glossary.md) and the
 [protocol](protocol.md).
 
 A transition (a row of the table) maps a state, an event and a copy's role to the possible next states. Its preconditions
@@ -110,14 +130,19 @@ def _states() -> str:
 
 
 def _events() -> str:
-    return "## Events\n\n" + table(("event", "meaning"), [(f"`{on.name}`", EVENTS[on]) for on in On])
+    return "## Events\n\n" + table(
+        ("event", "meaning"), [(f"`{on.name}`", EVENTS[on]) for on in On]
+    )
 
 
-# ---- the diagram ---------------------------------------------------------------------------------------------
+# ---- the diagram
 
 
 def edges() -> dict[tuple[State, State], tuple[On, ...]]:
-    """`(from, to)` -> the events that lead there, in the order of `On`. Rows that stay in their state are left out."""
+    """`(from, to)` -> the events that lead there, in the order of `On`.
+
+    Rows that stay in their state are left out.
+    """
     found: dict[tuple[State, State], dict[On, None]] = {}
     for row in sorted(ROWS, key=lambda row: (row.state, row.on)):
         for target in row.to:
@@ -139,11 +164,14 @@ def _diagram() -> str:
     return f"## Diagram\n\n```mermaid\n{diagram()}```\n"
 
 
-# ---- rows, checks, effects -----------------------------------------------------------------------------------
+# ---- rows, checks, effects
 
 
 def _rows() -> str:
-    """One table per state. COPY_DONE and ENDED of REPLICA speak of an INCOMING copy that is not the record's target."""
+    """One table per state.
+
+    COPY_DONE and ENDED of REPLICA speak of an INCOMING copy that is not the record's target.
+    """
     parts = [ROLES]
     head = ("event", "role", "next state", "checks, in order", "other copies", "effects")
     for state in State:
@@ -162,7 +190,14 @@ def _row_line(row: Row) -> tuple[str, ...]:
     checks = ", ".join(f"`{check.name}`" for check in row.checks) or "-"
     role = "any" if row.role is None else row.role.name
     rest = "stay" if row.others is None else f"`{row.others.__name__}`"
-    return (f"`{row.on.name}`", role, ", ".join(state.name for state in row.to), checks, rest, ", ".join(row.effects) or "-")
+    return (
+        f"`{row.on.name}`",
+        role,
+        ", ".join(state.name for state in row.to),
+        checks,
+        rest,
+        ", ".join(row.effects) or "-",
+    )
 
 
 def checks() -> list[Check]:
@@ -185,10 +220,14 @@ def meaning(word: str) -> str:
 
 
 def _checks() -> str:
-    lines = [(f"`{g.name}`", f"`{condition(g.says)}`", f"`{g.refusal}`", meaning(g.refusal)) for g in checks()]
+    lines = [
+        (f"`{g.name}`", f"`{condition(g.says)}`", f"`{g.refusal}`", meaning(g.refusal))
+        for g in checks()
+    ]
     return (
-        "## Checks\n\n`g` is the group's record, `c` the affected copy, `k` values derived from its lists (`Known` in "
-        "`core/directory/rows.py`).\n\n" + table(("check", "condition", "refusal", "meaning"), lines)
+        "## Checks\n\n`g` is the group's record, `c` the affected copy, `k` values derived from "
+        "its lists (`Known` in `core/directory/records/transitions.py`).\n\n"
+        + table(("check", "condition", "refusal", "meaning"), lines)
     )
 
 
@@ -197,7 +236,7 @@ def _effects() -> str:
     return "## Effects\n\n" + table(("effect", "meaning"), lines)
 
 
-# ---- refusals ------------------------------------------------------------------------------------------------
+# ---- refusals
 
 
 def without_row() -> Iterator[tuple[On, State]]:
@@ -212,9 +251,13 @@ def _refusals() -> str:
     missing = set(without_row())
     lines = []
     for on in On:
-        words = [f"`{word_of(state, on)}`" if (on, state) in missing else "legal" for state in State]
+        words = [
+            f"`{word_of(state, on)}`" if (on, state) in missing else "legal" for state in State
+        ]
         lines.append((f"`{on.name}`", *words))
-    return f"## Refusals\n\n{OTHER_ROLES}\n" + table(("event", *(state.name for state in State)), lines)
+    return f"## Refusals\n\n{OTHER_ROLES}\n" + table(
+        ("event", *(state.name for state in State)), lines
+    )
 
 
 if __name__ == "__main__":

@@ -4,7 +4,7 @@
         cache.put_cache(key, blocks)
         got = cache.get_cache(key)
 
-It runs the same event loops as the servers (`loops/`) and gives the same guarantees.
+It runs the same event loops as the servers (`pinfold/loops/`) and gives the same guarantees.
 """
 
 from __future__ import annotations
@@ -22,37 +22,37 @@ from typing import TYPE_CHECKING, Any, Final
 
 from attrs import evolve
 
-from .backends.base import StoreBusy
-from .backends.metadata.ceiling import CeilingStore
-from .backends.metadata.memory import MemoryStore
-from .backends.tier import DeviceBuffer
-from .backends.tiers.bytework import ThreadedByteWork
-from .backends.tiers.memory_tier import MemoryTier
-from .backends.tiers.ssd import disk_of_a_node
-from .client import Connection, start
-from .client.device import LocalDevice
-from .core.directory.restoring import floor_at
-from .core.directory.state import FORMAT, RECORD_TYPES
-from .core.driver import TermEnded
-from .core.errors import PeerError, WorldError
-from .core.events import PeerUnreachable, TierWithdrawn
-from .core.ids import SLOT_BYTES, GroupId, NodeName, Peer, Tier
-from .core.node import Node
-from .core.plain import pack, unpack
-from .core.requests import Write
-from .loops.directory import DirectoryLoop, Identity
-from .loops.logs import Log, make_log
-from .loops.node import NodeLoop
-from .metrics.traces import tracer
-from .settings.sources import load
-from .transport.base import Counters, MisuseError, Problem, Shared, WireClosed
-from .transport.envelope import FROM_CALLERS
+from pinfold.backends.base import StoreBusy
+from pinfold.backends.metadata.ceiling import CeilingStore
+from pinfold.backends.metadata.memory import MemoryStore
+from pinfold.backends.tier import DeviceBuffer
+from pinfold.backends.tiers.executor import ThreadedByteWork
+from pinfold.backends.tiers.memory_tier import MemoryTier
+from pinfold.backends.tiers.ssd import disk_of_a_node
+from pinfold.client import Connection, start
+from pinfold.client.device import LocalDevice
+from pinfold.core.directory.recovery.restoration import floor_at
+from pinfold.core.directory.state import FORMAT, RECORD_TYPES
+from pinfold.core.driver import TermEnded
+from pinfold.core.errors import PeerError, WorldError
+from pinfold.core.events import PeerUnreachable, TierWithdrawn
+from pinfold.core.ids import SLOT_BYTES, GroupId, NodeName, Peer, Tier
+from pinfold.core.node import Node
+from pinfold.core.plain import pack, unpack
+from pinfold.core.requests import Write
+from pinfold.loops.directory import DirectoryLoop, Identity
+from pinfold.loops.logs import Log, make_log
+from pinfold.loops.node import NodeLoop
+from pinfold.metrics.traces import tracer
+from pinfold.settings.sources import load
+from pinfold.transport.base import Counters, MisuseError, Problem, Shared, WireClosed
+from pinfold.transport.envelope import FROM_CALLERS
 
 if TYPE_CHECKING:
-    from .backends.base import MetadataStore
-    from .backends.tier import ByteTier, FolderTier
-    from .backends.tiers.hbm import HbmTier
-    from .settings import Settings
+    from pinfold.backends.base import MetadataStore
+    from pinfold.backends.tier import ByteTier, FolderTier
+    from pinfold.backends.tiers.hbm import HbmTier
+    from pinfold.settings import Settings
 
 DIRECTORY: Final = Peer("directory/0")
 NODE: Final = Peer("node/local")
@@ -67,7 +67,8 @@ class LocalCache(Connection):
     """An in-process cache with all the methods of `Connection`. It needs no server.
 
     - `dram`, `ssd`, `hbm`: tier capacities, as `"10GiB"` or a number of bytes.
-    - `path`: the folder of the SSD tier, which requires `pinfold[lmdb,tiers]`. Reopening it restores the cache.
+    - `path`: the folder of the SSD tier, which requires `pinfold[lmdb,tiers]`. Reopening it
+      restores the cache.
     - `device`: the torch device of the HBM tier. `"cuda"` is the calling thread's current device.
     - `settings`: any other settings, such as `{"directory.eviction": "lfu"}`.
     - `open_disk`: builds the disk tier for a folder. Pass a factory to use a custom tier.
@@ -77,24 +78,42 @@ class LocalCache(Connection):
     """
 
     def __init__(
-        self, dram: str | int = "1GiB", ssd: str | int = 0, path: str | os.PathLike[str] | None = None, *,
-        hbm: str | int = 0, device: str = "cuda", settings: Mapping[str, str] | None = None,
-        open_disk: Callable[[Path], FolderTier] = disk_of_a_node, **config: Any,
-    ) -> None:  # fmt: skip
+        self,
+        dram: str | int = "1GiB",
+        ssd: str | int = 0,
+        path: str | os.PathLike[str] | None = None,
+        *,
+        hbm: str | int = 0,
+        device: str = "cuda",
+        settings: Mapping[str, str] | None = None,
+        open_disk: Callable[[Path], FolderTier] = disk_of_a_node,
+        **config: Any,
+    ) -> None:
         if bool(ssd) != (path is not None):
             raise ValueError("a disk tier needs both `ssd` (its capacity) and `path` (its folder)")
         values = {
-            "node.name": "local", "node.hbm": _size(hbm), "node.device": device, "node.dram": _size(dram), "node.ssd": _size(ssd),
+            "node.name": "local",
+            "node.hbm": _size(hbm),
+            "node.device": device,
+            "node.dram": _size(dram),
+            "node.ssd": _size(ssd),
             "directory.grace": "100ms",
-        }  # fmt: skip
+        }
         loaded = load({**values, **(settings or {})}).settings
         folder = None if path is None else Path(path)
         slab = None
-        if loaded.node.hbm_bytes >= SLOT_BYTES:  # in this thread, because the current device is per thread
-            from .backends.tiers.hbm import HbmTier
+        # In this thread, because the current device is per thread.
+        if loaded.node.hbm_bytes >= SLOT_BYTES:
+            from pinfold.backends.tiers.hbm import HbmTier
 
             slab = HbmTier(loaded.node.hbm_bytes // SLOT_BYTES, loaded.node.device)
-        super().__init__(start(DIRECTORY, lambda identity: _Wire(Peer(identity), loaded, folder, open_disk, slab), config))
+        super().__init__(
+            start(
+                DIRECTORY,
+                lambda identity: _Wire(Peer(identity), loaded, folder, open_disk, slab),
+                config,
+            )
+        )
 
     def close(self, *, timeout_ms: int = CLOSE_MS) -> None:
         """Flush memory to the disk tier, if there is one, and shut down."""
@@ -124,8 +143,10 @@ class _Host:
 
 
 class _Port:
-    """A wire between machines of one thread: what is sent is there. `copies`: payloads may be looked at after the answer, so they
-    must not be the caller's own."""
+    """A wire between machines of one thread: what is sent is there.
+
+    `copies`: payloads may be looked at after the answer, so they must not be the caller's own.
+    """
 
     ready_fds = ()
 
@@ -144,7 +165,9 @@ class _Port:
             self._lost[Peer(target)] = None
             return
         if self._copies and type(message) is Write:
-            message.data = tuple([block if type(block) is DeviceBuffer else bytes(block) for block in message.data])
+            message.data = tuple(
+                [block if type(block) is DeviceBuffer else bytes(block) for block in message.data]
+            )
         port.inbox.append((self._name, message))
 
     def poll(self, _timeout_ms: int, _fds: Sequence[int] = ()) -> list[tuple[Peer, Any]]:
@@ -164,16 +187,26 @@ class _Wire(_Port):
     """The client's. While it waits for messages, directory and node have their turns."""
 
     def __init__(
-        self, identity: Peer, settings: Settings, path: Path | None, open_disk: Callable[[Path], FolderTier], hbm: HbmTier | None
+        self,
+        identity: Peer,
+        settings: Settings,
+        path: Path | None,
+        open_disk: Callable[[Path], FolderTier],
+        hbm: HbmTier | None,
     ) -> None:
         ports: dict[str, _Port] = {}
         super().__init__(identity, ports, copies=path is not None or settings.node.hbm_bytes > 0)
         self.shared = Shared()
-        self.device = None if hbm is None else LocalDevice(hbm, NodeName(settings.node.name), NODE, self._checksum_of)
+        self.device = (
+            None
+            if hbm is None
+            else LocalDevice(hbm, NodeName(settings.node.name), NODE, self._checksum_of)
+        )
         self._open_disk = open_disk
         self._lock = Lock()  # over the bell
         self._bell = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
-        self._bells = select.poll()  # a server has thousands of descriptors: `select.select` takes none above 1023
+        # A server has thousands of descriptors: `select.select` takes none above 1023.
+        self._bells = select.poll()
         self._bells.register(self._bell, select.POLLIN)
         self._host = _Host()
         log = make_log("local", level="error" if path is None else "warning")
@@ -187,21 +220,36 @@ class _Wire(_Port):
             self._await_node()
             self._stack = stack.pop_all()
 
-    # ---- the machines --------------------------------------------------------------------------------------------
+    # ---- the machines
 
-    def _make_directory(self, settings: Settings, path: Path | None, ports: dict[str, _Port], log: Log) -> DirectoryLoop:
+    def _make_directory(
+        self, settings: Settings, path: Path | None, ports: dict[str, _Port], log: Log
+    ) -> DirectoryLoop:
         def open_store() -> MetadataStore:
-            """Records are not kept: they are made anew from what the disk tier has. Only the numbers have to go on."""
-            kept = MemoryStore(RECORD_TYPES, check=False) if path is None else _numbers(path / "directory")
+            """Records are not kept: they are made anew from what the disk tier has.
+
+            Only the numbers have to go on.
+            """
+            kept = (
+                MemoryStore(RECORD_TYPES, check=False)
+                if path is None
+                else _numbers(path / "directory")
+            )
             return CeilingStore(
-                kept, tell=lambda reason: log.sparse("ceiling", "failed to persist the next revision range", reason=reason)
+                kept,
+                tell=lambda reason: log.sparse(
+                    "ceiling", "failed to persist the next revision range", reason=reason
+                ),
             )
 
         made: Any = _Port(DIRECTORY, ports)
         store = open_store()
-        floor = floor_at(time.time_ns()) if store.term else 0  # the folder may be a copy whose disk tier is newer
+        # The folder may be a copy whose disk tier is newer.
+        floor = floor_at(time.time_ns()) if store.term else 0
         whose = Identity(cluster=store.identity.store_id, floor=lambda: floor)
-        loop = DirectoryLoop(settings.directory_config(), self._host, made, open_store, log, identity=whose)
+        loop = DirectoryLoop(
+            settings.directory_config(), self._host, made, open_store, log, identity=whose
+        )
         try:
             loop.begin(store)
         except BaseException:
@@ -210,10 +258,16 @@ class _Wire(_Port):
         return loop
 
     def _make_node(
-        self, settings: Settings, path: Path | None, ports: dict[str, _Port], log: Log, stack: ExitStack
-    ) -> NodeLoop:  # fmt: skip
+        self,
+        settings: Settings,
+        path: Path | None,
+        ports: dict[str, _Port],
+        log: Log,
+        stack: ExitStack,
+    ) -> NodeLoop:
         config = settings.node_config(NODE)
-        rooms = tuple(sorted(config.tiers, key=lambda room: room.tier))  # in the caller's process, HBM is the fastest tier
+        # In the caller's process, HBM is the fastest tier.
+        rooms = tuple(sorted(config.tiers, key=lambda room: room.tier))
         config = evolve(config, directories=(DIRECTORY,), tiers=rooms)
         tiers: dict[Tier, ByteTier] = {}
         folders: dict[NodeName, FolderTier] = {}
@@ -234,9 +288,16 @@ class _Wire(_Port):
         boot = f"local-{time.time_ns():x}-{os.urandom(8).hex()}"
         made: Any = _Port(NODE, ports)
         loop = NodeLoop(
-            Node(config, boot), self._host, made, work, log, folders=folders, found=deque(), read_again=lambda _: None,
+            Node(config, boot),
+            self._host,
+            made,
+            work,
+            log,
+            folders=folders,
+            found=deque(),
+            read_again=lambda _: None,
             limits=settings.node_loop(),
-        )  # fmt: skip
+        )
         loop.begin()
         return loop
 
@@ -248,7 +309,7 @@ class _Wire(_Port):
     def _memory(self, slots: int) -> ByteTier:
         """With numpy, a slab that callers read by themselves."""
         try:
-            from .backends.tiers.dram import DramTier
+            from pinfold.backends.tiers.dram import DramTier
         except ImportError:
             return MemoryTier(capacity_bytes=slots * SLOT_BYTES)
         tier = DramTier(slots, NODE.rpartition("/")[2])
@@ -264,7 +325,7 @@ class _Wire(_Port):
             self._turns()
             self._wait(10)
 
-    # ---- the wire ------------------------------------------------------------------------------------------------
+    # ---- the wire
 
     def send(self, target: str, message: Any) -> None:
         kind = type(message)
@@ -287,14 +348,22 @@ class _Wire(_Port):
         """Let both go on for as long as one of them has something to do."""
         for _ in range(ROUNDS_MAX):
             busy = False
-            if self.device is not None and self.device.tier.is_lost and not self._node.machine.state.withdrawn:
+            if (
+                self.device is not None
+                and self.device.tier.is_lost
+                and not self._node.machine.state.withdrawn
+            ):
                 self._node.log.error("device lost: continuing without the HBM tier")
                 self._node.step(TierWithdrawn(Tier.HBM))
                 self._turn(self._node.turn)
             for loop, port in ((self._directory, DIRECTORY), (self._node, NODE)):
                 due = loop.due_ms
                 is_due = due is not None and due <= self._now_ms()
-                if is_due or self._ports[port].inbox or (port is NODE and self._work.fileno() in self._ringing(0)):
+                if (
+                    is_due
+                    or self._ports[port].inbox
+                    or (port is NODE and self._work.fileno() in self._ringing(0))
+                ):
                     busy = True
                     self._turn(loop.turn)
             if not busy:
@@ -351,9 +420,11 @@ class _Wire(_Port):
 
 
 def _numbers(path: Path) -> MetadataStore:
-    from .backends.metadata.lmdb import LmdbStore
+    from pinfold.backends.metadata.lmdb import LmdbStore
 
     try:
         return LmdbStore(path, RECORD_TYPES, owner="directory/0", versions=FORMAT, copied=True)
     except StoreBusy as error:
-        raise StoreBusy(f"{error}: to share a cache between processes, use `pinfold up` and `pinfold.connect`") from None
+        raise StoreBusy(
+            f"{error}: to share a cache between processes, use `pinfold up` and `pinfold.connect`"
+        ) from None

@@ -6,41 +6,207 @@ import sys
 import warnings
 from importlib import import_module
 from importlib.machinery import ModuleSpec
+from importlib.util import find_spec
 from types import ModuleType
 from typing import Any, Final, cast
 
 DEPRECATED: Final = {
-    "client_async": "client.aio", "client_loop": "client.loop", "cluster": "processes.cluster", "config": "settings.sources",
-    "units": "settings.units", "exit_codes": "cli.exit_codes", "logs": "loops.logs", "trace": "job.trace",
-    "directory_process": "processes.directory", "node_process": "processes.node", "core.state": "core.directory.state",
-    "core.node_state": "core.node.state", "core.client_state": "core.client.state", "core.calls": "core.client.calls",
-    "core.eviction": "core.directory.policies", "core.placement": "core.directory.policies",
-}  # fmt: skip
-"""Paths of the first release, below `pinfold`."""
-BACKENDS: Final = {
-    "metadata": "ceiling lmdb lmdb_database lmdb_journal lmdb_pages lmdb_place memory records shapes",
-    "tiers": "blockfile bytework dram fence files filetier hbm memory_tier remote runfiles slab ssd tierset volatile",
+    "pinfold.client_async": "pinfold.client.aio",
+    "pinfold.client_loop": "pinfold.client.loop",
+    "pinfold.cluster": "pinfold.processes.cluster",
+    "pinfold.config": "pinfold.settings.sources",
+    "pinfold.units": "pinfold.settings.units",
+    "pinfold.exit_codes": "pinfold.cli.exit_codes",
+    "pinfold.logs": "pinfold.loops.logs",
+    "pinfold.trace": "pinfold.workloads.trace",
+    "pinfold.directory_process": "pinfold.processes.directory",
+    "pinfold.node_process": "pinfold.processes.node",
+    "pinfold.core.state": "pinfold.core.directory.state",
+    "pinfold.core.node_state": "pinfold.core.node.state",
+    "pinfold.core.client_state": "pinfold.core.client.state",
+    "pinfold.core.calls": "pinfold.core.client.calls",
+    "pinfold.core.eviction": "pinfold.core.directory.policy.policies",
+    "pinfold.core.placement": "pinfold.core.directory.policy.policies",
 }
-"""Modules that can also be imported directly from `pinfold.backends`, by subpackage."""
-MOVED: Final = {f"pinfold.{old}": f"pinfold.{new}" for old, new in DEPRECATED.items()} | {
-    f"pinfold.backends.{name}": f"pinfold.backends.{part}.{name}" for part, names in BACKENDS.items() for name in names.split()
+"""Paths of release 0.1, which raise a DeprecationWarning."""
+
+MOVED: Final = {
+    "pinfold": {"chaos": "verify", "job": "workloads"},
+    "pinfold.backends": {
+        "blockfile": "tiers.blockfile",
+        "bytework": "tiers.executor",
+        "ceiling": "metadata.ceiling",
+        "dram": "tiers.dram",
+        "fence": "tiers.fence",
+        "files": "tiers.files",
+        "filetier": "tiers.filetier",
+        "hbm": "tiers.hbm",
+        "lmdb": "metadata.lmdb",
+        "lmdb_database": "metadata.lmdb_database",
+        "lmdb_journal": "metadata.lmdb_journal",
+        "lmdb_pages": "metadata.lmdb_pages",
+        "lmdb_place": "metadata.lmdb_folder",
+        "memory": "metadata.memory",
+        "memory_tier": "tiers.memory_tier",
+        "records": "metadata.records",
+        "remote": "tiers.remote",
+        "runfiles": "tiers.runfiles",
+        "shapes": "metadata.validation",
+        "slab": "tiers.slab",
+        "ssd": "tiers.ssd",
+        "tierset": "tiers.tierset",
+        "volatile": "tiers.volatile",
+    },
+    "pinfold.backends.metadata": {"lmdb_place": "lmdb_folder", "shapes": "validation"},
+    "pinfold.backends.tiers": {"bytework": "executor"},
+    "pinfold.cli": {
+        "checks": "verify",
+        "job": "workloads",
+        "look": "status",
+        "screen": "top",
+        "shared": "common",
+    },
+    "pinfold.client": {"filling": "futures", "nearby": "shared_memory"},
+    "pinfold.core": {"agreement": "audit", "chance": "prng"},
+    "pinfold.core.client": {
+        "ask": "simple_calls",
+        "numbers": "sequencing",
+        "replaced": "cluster_change",
+        "spreading": "replica_choice",
+        "steps": "call_lifecycle",
+        "wire": "rpc",
+    },
+    "pinfold.core.directory": {
+        "admission": "handlers.admission",
+        "adopting": "recovery.adoption",
+        "balancing": "policy.balancing",
+        "capacity": "records.capacity",
+        "creating": "handlers.creation",
+        "draining": "policy.draining",
+        "eviction": "policy.eviction",
+        "explaining": "handlers.dry_run",
+        "heads": "policy.shared_prefixes",
+        "health": "records.health",
+        "heat": "policy.read_rates",
+        "holds": "records.holds",
+        "housekeeping": "timers",
+        "indexes": "records.indexes",
+        "leases": "records.leases",
+        "ledger": "records.ledger",
+        "membership": "handlers.membership",
+        "moving": "records.migration",
+        "pinning": "handlers.pinning",
+        "placement": "policy.placement",
+        "policies": "policy.policies",
+        "prefetch": "policy.prefetch",
+        "purging": "handlers.purging",
+        "queries": "handlers.queries",
+        "quotas": "records.quotas",
+        "ranking": "policy.ranking",
+        "reconcile": "recovery.reconcile",
+        "redundancy": "policy.redundancy",
+        "restoring": "recovery.restoration",
+        "reuse": "policy.reuse_model",
+        "rollback": "recovery.rollback",
+        "rows": "records.transitions",
+        "scans": "recovery.scans",
+        "sessions": "handlers.sessions",
+        "table": "records.table",
+        "tenants": "policy.tenants",
+        "texts": "handlers.validation",
+        "turn": "context",
+        "usage": "policy.usage",
+    },
+    "pinfold.core.node": {
+        "jobs": "copy_jobs",
+        "links": "registration",
+        "tiers": "tiering",
+        "turn": "context",
+    },
+    "pinfold.loops": {
+        "answer": "future",
+        "figures": "stats",
+        "intake": "flow_control",
+        "speaker": "sender",
+    },
+    "pinfold.metrics": {"page": "endpoint", "sight": "summary", "steps": "latency"},
+    "pinfold.testing": {"bad_stores": "faulty_stores", "bad_tiers": "faulty_tiers"},
+    "pinfold.transport": {"landing": "buffers", "near": "direct", "virtual": "virtual_time"},
+    "pinfold.verify": {
+        "explorer": "checker",
+        "faults": "mutants",
+        "lessons": "course.lessons",
+        "look": "checker.state_view",
+        "shelf": "course.toy_machine",
+    },
+    "pinfold.verify.checker": {
+        "actor": "scripted_client",
+        "caller": "real_client",
+        "campaign": "full_run",
+        "cast": "participants",
+        "directory_site": "directory_model",
+        "hearing": "responses",
+        "memory": "storage_model",
+        "node_site": "node_model",
+        "parties": "step_cache",
+        "possible": "successors",
+        "rest": "quiescence",
+        "story": "counterexample",
+        "words": "formatting",
+    },
+    "pinfold.verify.mutants": {"planting": "patching"},
+    "pinfold.verify.simulator": {
+        "end": "quiescence",
+        "faults": "faulty_io",
+        "member": "process",
+        "shape": "config",
+        "trouble": "fault_actions",
+        "watch": "monitor",
+    },
+    "pinfold.workloads": {
+        "gauge": "resource_usage",
+        "keeper": "hold_checker",
+        "service": "availability",
+        "team": "workers",
+        "usefulness": "hit_rate",
+        "watch": "status_poller",
+        "workload": "generator",
+    },
 }
+"""For each current package: the old name of a module, and its path below that package now."""
 
 
-class Moved:
-    """Makes an old path a second name of the same module object."""
+def resolve_path(name: str) -> str:
+    """Return the current path of a module. A moved package takes its modules along."""
+    parent, _, last = name.rpartition(".")
+    if not parent:
+        return name
+    parent = resolve_path(parent)
+    return DEPRECATED.get(name) or f"{parent}.{MOVED.get(parent, {}).get(last, last)}"
+
+
+class AliasFinder:
+    """An import hook that makes an old path a second name of the same module object."""
 
     def find_spec(self, fullname: str, path: object, target: object = None) -> ModuleSpec | None:
-        return ModuleSpec(fullname, cast(Any, self)) if fullname in MOVED else None
+        if not fullname.startswith("pinfold."):
+            return None
+        current = resolve_path(fullname)
+        if current == fullname or find_spec(current) is None:
+            return None
+        return ModuleSpec(fullname, cast(Any, self))
 
     def create_module(self, spec: ModuleSpec) -> None:
         """Use the default module object."""
 
     def exec_module(self, module: ModuleType) -> None:
-        old = module.__name__
-        if old.removeprefix("pinfold.") in DEPRECATED:
-            warnings.warn(f"{old} is deprecated: import {MOVED[old]}", DeprecationWarning, stacklevel=2)
-        sys.modules[old] = import_module(MOVED[old])
+        old, current = module.__name__, resolve_path(module.__name__)
+        if old in DEPRECATED:
+            warnings.warn(
+                f"{old} is deprecated: import {current}", DeprecationWarning, stacklevel=2
+            )
+        sys.modules[old] = import_module(current)
 
 
-sys.meta_path.append(Moved())
+# Behind the standard finder, each module of a renamed package would be loaded a second time.
+sys.meta_path.insert(0, AliasFinder())

@@ -1,4 +1,7 @@
-"""The platform check. Only `pinfold.core` is portable; the rest uses epoll, eventfd, memfd and file locks."""
+"""The platform check.
+
+Only `pinfold.core` is portable; the rest uses epoll, eventfd, memfd and file locks.
+"""
 
 import sys
 from importlib.util import find_spec

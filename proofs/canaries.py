@@ -1,7 +1,9 @@
-"""Rows with a fault. Their contracts must be refuted: a proof that also holds of a wrong row proves nothing.
+"""Rows with a fault. Their contracts must be refuted: a proof that also holds of a wrong row proves
+nothing.
 
-Each canary names the invariant that it breaks. Together they break every invariant, and each check that a proof needs is left out
-of some row. A canary is checked against its invariant alone, so that the right property is the one that sees it.
+Each canary names the invariant that it breaks. Together they break every invariant, and each check
+that a proof needs is left out of some row. A canary is checked against its invariant alone, so that
+the right property is the one that sees it.
 """
 
 from __future__ import annotations
@@ -10,10 +12,10 @@ from typing import Final
 
 from attrs import define, evolve
 
-from pinfold.core.directory import rows
-from pinfold.core.directory.rows import Known
+from pinfold.core.directory.records import transitions
+from pinfold.core.directory.records.table import ROWS, Body, Others, Row
+from pinfold.core.directory.records.transitions import Known
 from pinfold.core.directory.state import Copy, Group
-from pinfold.core.directory.table import ROWS, Body, Others, Row
 from pinfold.core.ids import NO_COPY, Role, State
 
 BY_NAME: Final = {row.name: row for row in ROWS}
@@ -29,47 +31,47 @@ class Canary:
     view: str
 
 
-# ---- faulty bodies -------------------------------------------------------------------------------------------
+# ---- faulty bodies
 
 
 def sealed_without_hash(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
-    after, copy = rows.sealed(g, c, k)
+    after, copy = transitions.sealed(g, c, k)
     after.manifest = b""
     return after, copy
 
 
 def ended_in_local(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
-    after, copy = rows.write_ended(g, c, k)
+    after, copy = transitions.write_ended(g, c, k)
     after.state = State.LOCAL
     return after, copy
 
 
 def created_in_place(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
-    after, copy = rows.create(g, c, k)
+    after, copy = transitions.create(g, c, k)
     after.created = g.created
     return after, copy
 
 
 def created_without_version(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
-    after, copy = rows.create(g, c, k)
+    after, copy = transitions.create(g, c, k)
     after.version = g.version
     return after, copy
 
 
 def moved_without_target(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
-    after, copy = rows.move(g, c, k)
+    after, copy = transitions.move(g, c, k)
     after.target = NO_COPY
     return after, copy
 
 
 def committed_in_old_epoch(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
-    after, copy = rows.take_over(g, c, k)
+    after, copy = transitions.take_over(g, c, k)
     after.epoch = g.epoch
     return after, copy
 
 
 def aborted_away_from_home(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
-    after, copy = rows.move_ended(g, c, k)
+    after, copy = transitions.move_ended(g, c, k)
     if after.state is State.REMOTE:
         after.state = State.LOCAL
     return after, copy
@@ -77,7 +79,7 @@ def aborted_away_from_home(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | N
 
 def aborted_in_silence(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
     """The source was lost too, and nobody is told."""
-    after, copy = rows.move_ended(g, c, k)
+    after, copy = transitions.move_ended(g, c, k)
     if k.authority == NO_COPY:
         after.state = State.LOCAL
     return after, copy
@@ -85,75 +87,79 @@ def aborted_in_silence(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]
 
 def lost_with_its_source(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
     """The move goes on, and still names the source that is gone."""
-    after, copy = rows.authority_gone(g, c, k)
+    after, copy = transitions.authority_gone(g, c, k)
     after.source = g.source
     return after, copy
 
 
 def lost_and_still_leaving(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
-    after, copy = rows.authority_gone(g, c, k)
+    after, copy = transitions.authority_gone(g, c, k)
     after.leaving = g.leaving
     return after, copy
 
 
 def back_in_old_epoch(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
-    after, copy = rows.come_back(g, c, k)
+    after, copy = transitions.come_back(g, c, k)
     after.epoch = g.epoch
     return after, copy
 
 
 def back_and_smaller(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
-    after, copy = rows.come_back(g, c, k)
+    after, copy = transitions.come_back(g, c, k)
     if copy is not None:
         copy.slots = 0
     return after, copy
 
 
 def two_authorities(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
-    return rows.noted(g), rows.in_role(c, Role.AUTHORITATIVE)
+    return transitions.noted(g), transitions.in_role(c, Role.AUTHORITATIVE)
 
 
 def freed_while_absent(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
-    return rows.noted(g), rows.in_role(c, Role.FREEING)
+    return transitions.noted(g), transitions.in_role(c, Role.FREEING)
 
 
 def never_over(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
     """EVICTING for ever."""
-    return rows.noted(g), None
+    return transitions.noted(g), None
 
 
 def over_too_early(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
-    return rows.decided(g, k, State.EVICTED, reason=g.reason), None
+    return transitions.decided(g, k, State.EVICTED, reason=g.reason), None
 
 
 def dropped_at_once(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
-    return rows.noted(g), rows.in_role(c, Role.FREEING)
+    return transitions.noted(g), transitions.in_role(c, Role.FREEING)
 
 
 def goes_back(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
-    return rows.noted(g), rows.in_role(c, Role.REPLICA)
+    return transitions.noted(g), transitions.in_role(c, Role.REPLICA)
 
 
 def deleted_with_a_trace(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
-    return rows.decided(g, k, State.EVICTING, reason=k.reason), c
+    return transitions.decided(g, k, State.EVICTING, reason=k.reason), c
 
 
-# ---- faulty rests --------------------------------------------------------------------------------------------
+# ---- faulty rests
 
 
 def frees_what_is_held(g: Group, c: Copy, o: Copy, held: bool, k: Known) -> Copy | None:
-    return None if o.absent and not held else rows.in_role(o, Role.FREEING)
+    return None if o.absent and not held else transitions.in_role(o, Role.FREEING)
 
 
 def drops_what_is_there(g: Group, c: Copy, o: Copy, held: bool, k: Known) -> Copy | None:
-    return rows.in_role(o, Role.RETIRING, k.now) if held else None
+    return transitions.in_role(o, Role.RETIRING, k.now) if held else None
 
 
 def promotes_all(g: Group, c: Copy, o: Copy, held: bool, k: Known) -> Copy | None:
-    return rows.in_role(o, Role.AUTHORITATIVE) if o.role is Role.REPLICA and k.promote != NO_COPY else o
+    return (
+        transitions.in_role(o, Role.AUTHORITATIVE)
+        if o.role is Role.REPLICA and k.promote != NO_COPY
+        else o
+    )
 
 
-# ---- the list ------------------------------------------------------------------------------------------------
+# ---- the list
 
 
 def _without(name: str, check: str, breaks: str, view: str = "Any") -> Canary:
@@ -187,7 +193,7 @@ CANARIES: Final[tuple[Canary, ...]] = (
     _without("LOCAL/DUE/RETIRING", "not_the_last", "MOVE-2"),
     _body("LOCAL/GONE/AUTHORITATIVE", lost_and_still_leaving, "HOLD-1"),
     _body("LOCAL/COPY_DONE/REPLICA", two_authorities, "COPY-2", "Named"),
-    _body("REMOTE/ENDED/REPLICA", rows.lapse, "MOVE-2"),
+    _body("REMOTE/ENDED/REPLICA", transitions.lapse, "MOVE-2"),
     _body("LOCAL/RETURN/AUTHORITATIVE", back_in_old_epoch, "OWN-1"),
     _body("LOCAL/RETURN/REPLICA", back_and_smaller, "CAP-1"),
     _without("LOCAL/CREATE", "nothing_readable", "HOLD-1", "Named"),

@@ -1,7 +1,7 @@
 """Every contract as a function, made from the table when this module is imported.
 
-CrossHair reads conditions from the docstring in a function's source. So this module writes such a source, and keeps it where
-`inspect` looks for it. `python -m proofs.contracts` prints it.
+CrossHair reads conditions from the docstring in a function's source. So this module writes such a
+source, and keeps it where `inspect` looks for it. `python -m proofs.contracts` prints it.
 """
 
 from __future__ import annotations
@@ -10,17 +10,17 @@ import linecache
 import sys
 from typing import Final
 
-from .canaries import BY_NAME as BY_NAME
-from .canaries import CANARIES as CANARIES
-from .given import given as given
-from .obligations import Contract, contracts
-from .properties import check as check
-from .properties import holds as holds
-from .view import After as After
-from .view import Any as Any
-from .view import Named as Named
-from .view import allowed as allowed
-from .view import step as step
+from proofs.canaries import BY_NAME as BY_NAME
+from proofs.canaries import CANARIES as CANARIES
+from proofs.given import given as given
+from proofs.obligations import Contract, contracts
+from proofs.properties import check as check
+from proofs.properties import holds as holds
+from proofs.view import After as After
+from proofs.view import Any as Any
+from proofs.view import Named as Named
+from proofs.view import allowed as allowed
+from proofs.view import step as step
 
 NAME: Final = f"<{__name__}>"
 

@@ -1,18 +1,18 @@
-"""What is known before a row: the invariants as a view shows them, what `Known` says of the list, and what the door has checked.
+"""What is known before a row: the invariants as a view shows them, what `Known` says of the list,
+and what the door has checked.
 
-`given` is the precondition of every contract. Of the record and of what is read off it, it may say only what is true of every
-record that the invariants allow: `tests/verification/test_proofs_view.py` compares it with real lists. `asked` is what the
-callers of
+`given` is the precondition of every contract. Of the record and of what is read off it, it may say
+only what is true of every record that the invariants allow: `tests/verify/test_proofs_view.py`
+compares it with real lists. `asked` is what the callers of
 `ledger.happen` make sure of, event by event.
 """
 
 from __future__ import annotations
 
-from pinfold.core.directory.table import READABLE, On, Row
+from pinfold.core.directory.records.table import READABLE, On, Row
 from pinfold.core.ids import State
-
-from .logic import every, implies, no, some
-from .view import (
+from proofs.logic import every, implies, no, some
+from proofs.view import (
     AUTHORITATIVE,
     FREEING,
     INCOMING,
@@ -61,7 +61,7 @@ def given(row: Row, v: View) -> bool:
     return every(common, named_are_sound(row, v))
 
 
-# ---- the record ----------------------------------------------------------------------------------------------
+# ---- the record
 
 
 def group_is_sound(state: State, v: Base) -> bool:
@@ -75,7 +75,11 @@ def group_is_sound(state: State, v: Base) -> bool:
         v.created <= v.epoch,
         v.target >= 0 if is_making(state) else v.target == NONE,
         v.source == (v.authority if move else NONE),
-        v.authority >= NONE if move else v.authority >= 0 if state in READABLE else v.authority == NONE,
+        v.authority >= NONE
+        if move
+        else v.authority >= 0
+        if state in READABLE
+        else v.authority == NONE,
         v.manifest != 0 if state in READABLE else True,
         no(v.leaving) if state in (State.EVICTING, State.EVICTED) else True,
         v.others == 0 if state is State.EVICTED else v.others >= 0,
@@ -83,7 +87,9 @@ def group_is_sound(state: State, v: Base) -> bool:
 
 
 def copy_is_sound(state: State, v: Base, s: Seen, role: int) -> bool:
-    """One listed copy: every invariant that speaks of a single copy, and what `Known` says of it."""
+    """One listed copy: every invariant that speaks of a single copy, and what `Known` says of
+    it.
+    """
     making = role == INCOMING
     authority = role == AUTHORITATIVE
     parts = [
@@ -102,13 +108,18 @@ def copy_is_sound(state: State, v: Base, s: Seen, role: int) -> bool:
             implies(s.n == v.target, making) if is_moving(state) else True,
         ]
     elif state is State.WRITING:
-        parts += [making == (s.n == v.target), implies(making, no(s.store)), role != AUTHORITATIVE, role != REPLICA]
+        parts += [
+            making == (s.n == v.target),
+            implies(making, no(s.store)),
+            role != AUTHORITATIVE,
+            role != REPLICA,
+        ]
     else:
         parts += [role >= RETIRING]
     return every(*parts)
 
 
-# ---- what is read off a list -----------------------------------------------------------------------------------------------
+# ---- what is read off a list
 
 
 def facts_are_sound(row: Row, v: Base) -> bool:
@@ -169,9 +180,18 @@ def other_is_sound(row: Row, v: Any) -> bool:
         copy_is_sound(row.state, v, o, o.role),
         implies(replica, every(v.promote >= 0, no(v.spare), v.promote <= o.n)),
         implies(spare, every(v.promote >= 0, implies(v.spare, v.promote <= o.n))),
-        implies(o.n == v.promote, every(implies(no(v.spare), replica), implies(v.spare, spare), o.store == v.promote_store)),
+        implies(
+            o.n == v.promote,
+            every(
+                implies(no(v.spare), replica), implies(v.spare, spare), o.store == v.promote_store
+            ),
+        ),
         v.others >= 1 + another_a + another_p + another_t,
-        v.readable >= readable_c + readable_o + every(another_a, no(v.authority_absent)) + every(another_p, no(v.spare)),
+        v.readable
+        >= readable_c
+        + readable_o
+        + every(another_a, no(v.authority_absent))
+        + every(another_p, no(v.spare)),
         implies(readable_o, v.readable_pins >= o.pins + v.c.pins * readable_c),
         implies(stays(o), v.stay >= 1),
         implies(no(stays(o)), v.stay < v.others),
@@ -183,19 +203,25 @@ def named_are_sound(row: Row, v: Named) -> bool:
     authority, promote, target = names(row, v)
     state = row.state
     return every(
-        implies(authority, every(v.a.n == v.authority, copy_is_sound(state, v, v.a, AUTHORITATIVE))),
+        implies(
+            authority, every(v.a.n == v.authority, copy_is_sound(state, v, v.a, AUTHORITATIVE))
+        ),
         implies(
             promote,
             every(
-                v.p.n == v.promote, no(v.p.absent), v.p.store == v.promote_store, implies(no(v.spare), v.p.role == REPLICA),
-                implies(v.spare, is_spare(state, v, v.p, v.p.role)), copy_is_sound(state, v, v.p, v.p.role),
+                v.p.n == v.promote,
+                no(v.p.absent),
+                v.p.store == v.promote_store,
+                implies(no(v.spare), v.p.role == REPLICA),
+                implies(v.spare, is_spare(state, v, v.p, v.p.role)),
+                copy_is_sound(state, v, v.p, v.p.role),
             ),
         ),
         implies(target, every(v.t.n == v.target, copy_is_sound(state, v, v.t, INCOMING))),
     )
 
 
-# ---- what the door has checked -------------------------------------------------------------------------------
+# ---- what the door has checked
 
 
 def asked(row: Row, v: Base) -> bool:
@@ -211,7 +237,12 @@ def asked(row: Row, v: Base) -> bool:
         parts.append(v.told != 0)  # `reconcile._sealed` refuses a report without a manifest hash
     if on in (On.COPY_DONE, On.ENDED):
         parts.append(c.role == INCOMING)
-        parts.append(c.n == v.target if row.role is not None and int(row.role) == INCOMING else c.n != v.target)  # `find`
+        # `find`.
+        parts.append(
+            c.n == v.target
+            if row.role is not None and int(row.role) == INCOMING
+            else c.n != v.target
+        )
     if on is On.FOUND:
         parts += [c.n >= 0, c.n < v.revision, no(c.absent), c.pins == 0, v.told != 0, v.newest >= 0]
         parts += [every(v.newest >= n, c.n != n) for n in (v.authority, v.promote, v.target)]

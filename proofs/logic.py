@@ -1,8 +1,9 @@
 """And, or, not, implies: without a branch.
 
-`a and b` asks for the truth of `a`, and an engine that runs all paths then runs two. `a & b` of two truth values is one value,
-symbolic or plain, so a whole condition is one question. Constants, which a row fixes, are folded here and not asked at all. They
-are recognised by `id`, because `a is True` is a question too when `a` is symbolic.
+`a and b` asks for the truth of `a`, and an engine that runs all paths then runs two. `a & b` of two
+truth values is one value, symbolic or plain, so a whole condition is one question. Constants, which
+a row fixes, are folded here and not asked at all. They are recognised by `id`, because `a is True`
+is a question too when `a` is symbolic.
 """
 
 from __future__ import annotations

@@ -1,8 +1,10 @@
-"""The list of what has to be proved: each row of the table x each record-level invariant (`python -m proofs.obligations`).
+"""The list of what has to be proved: each row of the table x each record-level invariant
+(`python -m proofs.obligations`).
 
-A contract is one function with a precondition and a postcondition. A row has two: `any` (every copy) and `named` (what must
-exist). The postcondition is the conjunction of all invariants that the view can show, so that one search over all paths settles
-them together; an obligation `(row, invariant)` is confirmed if both contracts of its row are.
+A contract is one function with a precondition and a postcondition. A row has two: `any` (every
+copy) and `named` (what must exist). The postcondition is the conjunction of all invariants that the
+view can show, so that one search over all paths settles them together; an obligation
+`(row, invariant)` is confirmed if both contracts of its row are.
 """
 
 from __future__ import annotations
@@ -12,14 +14,15 @@ from typing import Final
 
 from attrs import define
 
-from pinfold.core.directory.table import ROWS, Row
+from pinfold.core.directory.records.table import ROWS, Row
 from pinfold.core.ids import State
-
-from .canaries import CANARIES, Canary
-from .properties import IDS
+from proofs.canaries import CANARIES, Canary
+from proofs.properties import IDS
 
 COVERED_ELSEWHERE: Final[dict[tuple[str, str], str]] = {}
-"""`(row, invariant)` -> the explorer bound that covers it, for those that no proof settles. There are none."""
+"""`(row, invariant)` -> the explorer bound that covers it, for those that no proof settles. There
+are none.
+"""
 
 
 @define(frozen=True)
@@ -32,7 +35,10 @@ class Obligation:
 
 @define(frozen=True)
 class Contract:
-    """One function of `proofs/contracts.py`. `breaks` is "" for a proof; for a canary the invariant that must be refuted."""
+    """One function of `proofs/contracts.py`.
+
+    `breaks` is "" for a proof; for a canary the invariant that must be refuted.
+    """
 
     function: str
     row: str
@@ -49,7 +55,12 @@ def applies(row: Row, invariant: str) -> bool:
 
 def obligations() -> tuple[Obligation, ...]:
     """All of them, in the table's order."""
-    return tuple(Obligation(row.name, invariant) for row in ROWS for invariant in IDS if applies(row, invariant))
+    return tuple(
+        Obligation(row.name, invariant)
+        for row in ROWS
+        for invariant in IDS
+        if applies(row, invariant)
+    )
 
 
 def function_of(name: str, view: str) -> str:
@@ -58,7 +69,11 @@ def function_of(name: str, view: str) -> str:
 
 def contracts() -> tuple[Contract, ...]:
     """The proofs and the canaries."""
-    proofs = [Contract(function_of(row.name, view), row.name, view) for row in ROWS for view in ("Any", "Named")]
+    proofs = [
+        Contract(function_of(row.name, view), row.name, view)
+        for row in ROWS
+        for view in ("Any", "Named")
+    ]
     return (*proofs, *(_canary_contract(at, canary) for at, canary in enumerate(CANARIES)))
 
 
@@ -73,7 +88,10 @@ def main(arguments: list[str]) -> int:
         return 2
     for one in obligations():
         print(f"{one.row:40} {one.invariant}")
-    print(f"{len(obligations())} obligations: {len(ROWS)} rows x {len(IDS)} invariants, where they apply")
+    print(
+        f"{len(obligations())} obligations: {len(ROWS)} rows x {len(IDS)} invariants, where they "
+        "apply"
+    )
     return 0
 
 

@@ -1,4 +1,6 @@
-"""What tests share: where the public traces are, how far Hypothesis goes, how transcripts are recorded."""
+"""What tests share: where the public traces are, how far Hypothesis goes, how transcripts are
+recorded.
+"""
 
 import os
 from collections.abc import Generator, Iterator
@@ -9,7 +11,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.database import DirectoryBasedExampleDatabase
 
-from pinfold.chaos.faults import MUTANTS, planted
+from pinfold.verify.mutants import MUTANTS, planted
 
 ROOT = Path(__file__).resolve().parent.parent
 
@@ -31,16 +33,28 @@ settings.register_profile(
     derandomize=False,
     max_examples=5_000,
     stateful_step_count=200,
-    database=DirectoryBasedExampleDatabase(ROOT / ".hypothesis" / "examples"),  # what failed once is tried first
+    # What failed once is tried first.
+    database=DirectoryBasedExampleDatabase(ROOT / ".hypothesis" / "examples"),
 )
 settings.load_profile("ci")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     group = parser.getgroup("pinfold")
-    group.addoption("--record", action="store_true", help="write the transcripts in tests/scenarios anew")
-    group.addoption("--mutant", default="", metavar="NAME", help="plant a fault of pinfold.chaos.faults under the transcripts")
-    group.addoption("--require-traces", action="store_true", help="fail, instead of skip, where the public traces are absent")
+    group.addoption(
+        "--record", action="store_true", help="write the transcripts in tests/scenarios anew"
+    )
+    group.addoption(
+        "--mutant",
+        default="",
+        metavar="NAME",
+        help="plant a fault of pinfold.verify.mutants under the transcripts",
+    )
+    group.addoption(
+        "--require-traces",
+        action="store_true",
+        help="fail, instead of skip, where the public traces are absent",
+    )
 
 
 @pytest.hookimpl(wrapper=True, optionalhook=True)
@@ -50,10 +64,15 @@ def pytest_xdist_auto_num_workers() -> Generator[None, int, int]:
 
 
 def pytest_terminal_summary(terminalreporter, config):
-    """List the skipped tests in the cache folder. CI runs them again once it has installed what they need."""
+    """List the skipped tests in the cache folder.
+
+    CI runs them again once it has installed what they need.
+    """
     if hasattr(config, "cache"):
         skipped = sorted({report.nodeid for report in terminalreporter.stats.get("skipped", [])})
-        (config.cache.mkdir("pinfold") / "skipped").write_text("".join(f"{test}\n" for test in skipped))
+        (config.cache.mkdir("pinfold") / "skipped").write_text(
+            "".join(f"{test}\n" for test in skipped)
+        )
 
 
 @pytest.fixture
@@ -74,8 +93,11 @@ def mutant(request: pytest.FixtureRequest) -> Iterator[str]:
 
 @pytest.fixture
 def traces(request: pytest.FixtureRequest) -> Path:
-    """The folder of the public request traces; the only door to them, so that no skip hides their absence."""
-    folder = ROOT / os.environ.get("PINFOLD_TRACES", "../shared/data")  # an absolute value replaces ROOT
+    """The folder of the public request traces; the only door to them, so that no skip hides their
+    absence.
+    """
+    # An absolute value replaces ROOT.
+    folder = ROOT / os.environ.get("PINFOLD_TRACES", "../shared/data")
     if not (folder / "conversation_trace.jsonl").is_file():
         reason = f"no request traces in {folder}: set PINFOLD_TRACES to the folder that has them"
         if request.config.getoption("--require-traces"):

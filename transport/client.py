@@ -4,30 +4,34 @@ from __future__ import annotations
 
 from itertools import islice
 
-from ..core.events import PeerReturned
-from ..core.ids import Peer
-from ..core.requests import Write
-from .base import (
-    LIMITS,
-    Limits,
-    MisuseError,
-    Oversize,
-    is_endpoint,
-)
-from .codec import Block, encode, flat_blocks
-from .dialer import Dialer
-from .envelope import WriteRun
-from .keys import KeyPair
-from .links import Link, LinkState
-from .near import Pipe
-from .runs import RUN_WRITES_MAX, RunSender
+from pinfold.core.events import PeerReturned
+from pinfold.core.ids import Peer
+from pinfold.core.requests import Write
+from pinfold.transport.base import LIMITS, Limits, MisuseError, Oversize, is_endpoint
+from pinfold.transport.codec import Block, encode, flat_blocks
+from pinfold.transport.dialer import Dialer
+from pinfold.transport.direct import Pipe
+from pinfold.transport.envelope import WriteRun
+from pinfold.transport.keys import KeyPair
+from pinfold.transport.links import Link, LinkState
+from pinfold.transport.runs import RUN_WRITES_MAX, RunSender
 
 
 class ClientWire(Dialer):
-    """A peer that nobody connects to: it is answered over the connections that it made. `identity` is its peer name; with a
-    `key` it ends with that (`KeyPair.name`). Its `poll` also gives `PeerReturned` of a server that was unreachable."""
+    """A peer that nobody connects to: it is answered over the connections that it made.
 
-    def __init__(self, identity: str, *, store_id: str = "", limits: Limits = LIMITS, key: KeyPair | None = None) -> None:
+    `identity` is its peer name; with a `key` it ends with that (`KeyPair.name`). Its `poll` also
+    gives `PeerReturned` of a server that was unreachable.
+    """
+
+    def __init__(
+        self,
+        identity: str,
+        *,
+        store_id: str = "",
+        limits: Limits = LIMITS,
+        key: KeyPair | None = None,
+    ) -> None:
         if not identity or is_endpoint(identity):
             raise MisuseError(f"{identity!r} is not a valid client identity")
         super().__init__(identity, store_id, limits, key)
@@ -37,7 +41,10 @@ class ClientWire(Dialer):
         self._senders: dict[str, RunSender] = {}
 
     def leave_cluster(self) -> bool:
-        """Drop all connections and unsent messages, and adopt the next server's store ID. False if the ID was configured."""
+        """Drop all connections and unsent messages, and adopt the next server's store ID.
+
+        False if the ID was configured.
+        """
         if not self._is_bound:
             self._lent.clear()
             for link, _ in list(self._links.values()):
@@ -47,17 +54,26 @@ class ClientWire(Dialer):
         return not self._is_bound
 
     def lend(self, target: str, write: Write) -> None:
-        """Like `send`, but the wire may read the payload until `reclaim`. Other messages may overtake the write."""
+        """Like `send`, but the wire may read the payload until `reclaim`.
+
+        Other messages may overtake the write.
+        """
         self._check()
         link = (self._links.get(target) or self._connect(Peer(target)))[0]
         blocks = flat_blocks(write.data)
-        if link is None or not self.limits.parcel_bytes < sum(map(len, blocks)) <= self.limits.frame_bytes_max:
+        if (
+            link is None
+            or not self.limits.parcel_bytes < sum(map(len, blocks)) <= self.limits.frame_bytes_max
+        ):
             self.send(target, write)
         elif target not in self._senders or not self._senders[target].is_sending(write.token):
             self._lent.setdefault(target, {})[write.token] = write, blocks
 
     def reclaim(self, target: str, token: str) -> None:
-        """End a loan. A write that has not begun to leave is dropped; the rest of one that has is copied."""
+        """End a loan.
+
+        A write that has not begun to leave is dropped; the rest of one that has is copied.
+        """
         self._lent.get(target, {}).pop(token, None)
         if target in self._senders:
             self._senders[target].reclaim(token)
@@ -66,19 +82,33 @@ class ClientWire(Dialer):
         super()._leave()
         for target, writes in list(self._lent.items()):
             link = self._links[target][0] if target in self._links else None
-            if link is None or not link.usable or (link.state is LinkState.UP and link.near is None):
+            if (
+                link is None
+                or not link.usable
+                or (link.state is LinkState.UP and link.near is None)
+            ):
                 for write, _ in writes.values():
                     self.send(target, write)
                 writes.clear()
             while writes and link is not None and (pipe := self._idle_pipe(link)):
-                self._send_run(link, pipe, [writes.pop(token) for token in list(islice(writes, RUN_WRITES_MAX))])
+                self._send_run(
+                    link,
+                    pipe,
+                    [writes.pop(token) for token in list(islice(writes, RUN_WRITES_MAX))],
+                )
             if not writes:
                 del self._lent[target]
         return False
 
     def _idle_pipe(self, link: Link) -> Pipe | None:
         pipe = link.near
-        return pipe if pipe and link.state is LinkState.UP and not (pipe.is_full or pipe.over or link.outbox.messages) else None
+        return (
+            pipe
+            if pipe
+            and link.state is LinkState.UP
+            and not (pipe.is_full or pipe.over or link.outbox.messages)
+            else None
+        )
 
     def _send_run(self, link: Link, pipe: Pipe, writes: list[tuple[Write, list[Block]]]) -> None:
         def head(run: WriteRun) -> bytes:
@@ -86,7 +116,9 @@ class ClientWire(Dialer):
 
         sender = self._senders.setdefault(link.endpoint, RunSender(pipe))
         try:  # memory is shared only with a node that shares its own: one of the same user
-            self.counters.bytes_sent += sender.send(writes, head, share=link.endpoint in self.shared)
+            self.counters.bytes_sent += sender.send(
+                writes, head, share=link.endpoint in self.shared
+            )
             self.counters.accepted += len(writes)
         except (MisuseError, Oversize) as error:
             self._note(link.endpoint, type(error).__name__, str(error))

@@ -3,11 +3,13 @@
     frames = encode(message, source)          # [parcel, payload frame, ...]
     source, message = decode(frames)          # a large payload as read-only memoryviews into the frames
 
-A payload that is small as a whole travels in the envelope. Otherwise small blocks share frames of about `Limits.frame_bytes`, and
-large ones have one each. Decoding is in two steps, because a wire has the envelope before those frames: `open_envelope` checks
-everything that can be checked, sizes included, and allocates nothing for them; `finish` adds them.
+A payload that is small as a whole travels in the envelope. Otherwise small blocks share frames of
+about `Limits.frame_bytes`, and large ones have one each. Decoding is in two steps, because a wire
+has the envelope before those frames: `open_envelope` checks everything that can be checked, sizes
+included, and allocates nothing for them; `finish` adds them.
 
-Depth is bounded: an envelope is read by the types of its message, none of which nests deeper than a handful.
+Depth is bounded: an envelope is read by the types of its message, none of which nests deeper than a
+handful.
 """
 
 from __future__ import annotations
@@ -17,11 +19,28 @@ from collections.abc import Iterable, Sequence
 from functools import cache
 from typing import Any, Final
 
-from ..core.ids import Peer
-from ..core.plain import PlainError, UnknownClass
-from ..packing import Dialect, Packer
-from .base import LIMITS, BadBytes, Buffer, Limits, MisuseError, Oversize, UnknownType, WrongVersion
-from .envelope import FROM_CALLERS, MAGIC, PAYLOAD_FIELDS, PREFIX, PREFIXES, VERSION, Envelope
+from pinfold.core.ids import Peer
+from pinfold.core.plain import PlainError, UnknownClass
+from pinfold.packing import Dialect, Packer
+from pinfold.transport.base import (
+    LIMITS,
+    BadBytes,
+    Buffer,
+    Limits,
+    MisuseError,
+    Oversize,
+    UnknownType,
+    WrongVersion,
+)
+from pinfold.transport.envelope import (
+    FROM_CALLERS,
+    MAGIC,
+    PAYLOAD_FIELDS,
+    PREFIX,
+    PREFIXES,
+    VERSION,
+    Envelope,
+)
 
 Block = bytes | memoryview
 """A flat one: `len` is its size in bytes."""
@@ -30,7 +49,7 @@ _envelopes: Final = Packer(Envelope, Dialect.TOLERANT)
 _LENGTH: Final = struct.Struct(">I")
 
 
-# ---- sending -------------------------------------------------------------------------------------------------
+# ---- sending
 
 
 @cache
@@ -38,10 +57,18 @@ def _packer(version: int) -> Packer:
     return _envelopes if version == VERSION else Packer(Envelope, Dialect.PROTOCOL_8)
 
 
-def encode(message: Any, source: str, *, store: str = "", limits: Limits = LIMITS, version: int = VERSION) -> list[Buffer]:
-    """The frames of one message. Raises `Oversize` for a limit, `MisuseError` for a value that can't travel."""
+def encode(
+    message: Any, source: str, *, store: str = "", limits: Limits = LIMITS, version: int = VERSION
+) -> list[Buffer]:
+    """The frames of one message.
+
+    Raises `Oversize` for a limit, `MisuseError` for a value that can't travel.
+    """
     envelope, payload = compose(message, source, store=store, limits=limits, version=version)
-    return [parcel([envelope], version), *(blocks[0] if len(blocks) == 1 else b"".join(blocks) for blocks in payload)]
+    return [
+        parcel([envelope], version),
+        *(blocks[0] if len(blocks) == 1 else b"".join(blocks) for blocks in payload),
+    ]
 
 
 def parcel(envelopes: Iterable[bytes], version: int = VERSION) -> bytes:
@@ -53,9 +80,17 @@ def parcel(envelopes: Iterable[bytes], version: int = VERSION) -> bytes:
 
 
 def compose(
-    message: Any, source: str, *, store: str, limits: Limits, number: int = 1, version: int = VERSION
+    message: Any,
+    source: str,
+    *,
+    store: str,
+    limits: Limits,
+    number: int = 1,
+    version: int = VERSION,
 ) -> tuple[bytes, list[list[Block]]]:
-    """As `encode`, before a large payload is copied: the envelope, and for each payload frame the blocks that lie in it."""
+    """As `encode`, before a large payload is copied: the envelope, and for each payload frame the
+    blocks that lie in it.
+    """
     kind = type(message)
     name = PAYLOAD_FIELDS.get(kind)
     if name is None:
@@ -76,7 +111,10 @@ def compose(
     except PlainError as error:
         raise MisuseError(f"{kind.__name__} can't be encoded: {error}") from error
     if len(data) > limits.head_bytes_max:
-        raise Oversize(f"{kind.__name__}: an envelope of {len(data)} bytes exceeds head_bytes_max ({limits.head_bytes_max})")
+        raise Oversize(
+            f"{kind.__name__}: an envelope of {len(data)} bytes exceeds head_bytes_max "
+            f"({limits.head_bytes_max})"
+        )
     return data, payload
 
 
@@ -88,7 +126,9 @@ def _block(buffer: Any) -> Block:
         view = memoryview(buffer)
         return view.cast("B") if view.nbytes else memoryview(b"")  # an empty shape can't be cast
     except TypeError as error:
-        raise MisuseError(f"a payload must be contiguous buffers, got {type(buffer).__name__}: {error}") from error
+        raise MisuseError(
+            f"a payload must be contiguous buffers, got {type(buffer).__name__}: {error}"
+        ) from error
 
 
 def flat_blocks(buffers: Sequence[Any]) -> list[Block]:
@@ -103,11 +143,13 @@ def _blocks(buffers: Sequence[Any], limits: Limits) -> tuple[list[Block], int]:
     blocks = flat_blocks(buffers)
     sizes = [len(block) for block in blocks]
     total = sum(sizes)
-    if total > limits.frame_bytes_max and (total > limits.message_bytes_max or max(sizes) > limits.frame_bytes_max):
+    if total > limits.frame_bytes_max and (
+        total > limits.message_bytes_max or max(sizes) > limits.frame_bytes_max
+    ):
         raise Oversize(
-            f"payload too large: largest block {max(sizes)} bytes, total {total} (frame_bytes_max is {limits.frame_bytes_max}, "
-            f"message_bytes_max is {limits.message_bytes_max})"
-        )  # fmt: skip
+            f"payload too large: largest block {max(sizes)} bytes, total {total} (frame_bytes_max "
+            f"is {limits.frame_bytes_max}, message_bytes_max is {limits.message_bytes_max})"
+        )
     return blocks, total
 
 
@@ -128,11 +170,14 @@ def _frames(blocks: Sequence[Block], limits: Limits) -> list[list[Block]]:
     return frames
 
 
-# ---- receiving -----------------------------------------------------------------------------------------------
+# ---- receiving
 
 
 def decode(frames: Sequence[Buffer], *, limits: Limits = LIMITS) -> tuple[Peer, Any]:
-    """`(source, message)` from what `encode` gave. Raises `BadBytes`, `UnknownType`, `Oversize`, `WrongVersion`."""
+    """`(source, message)` from what `encode` gave.
+
+    Raises `BadBytes`, `UnknownType`, `Oversize`, `WrongVersion`.
+    """
     if not frames:
         raise BadBytes("the message has no frames")
     envelopes = open_parcel(frames[0], limits=limits)
@@ -156,18 +201,23 @@ def open_parcel(frame: Buffer, *, limits: Limits = LIMITS) -> list[memoryview]:
         size = _LENGTH.unpack_from(view, at)[0] if begin <= len(view) else 0
         at = begin + size
         if size > limits.head_bytes_max:
-            raise Oversize(f"an envelope of {size} bytes exceeds head_bytes_max ({limits.head_bytes_max})")
+            raise Oversize(
+                f"an envelope of {size} bytes exceeds head_bytes_max ({limits.head_bytes_max})"
+            )
         if at > len(view):
             raise BadBytes("truncated message batch")
         if len(envelopes) == limits.parcel_messages_max:
-            raise Oversize(f"a message batch exceeds parcel_messages_max ({limits.parcel_messages_max})")
+            raise Oversize(
+                f"a message batch exceeds parcel_messages_max ({limits.parcel_messages_max})"
+            )
         envelopes.append(view[begin:at])
     return envelopes
 
 
 def wrong_version(theirs: int) -> WrongVersion:
     return WrongVersion(
-        f"the peer uses protocol version {theirs}, this is version {VERSION}: upgrade the older one, servers first"
+        f"the peer uses protocol version {theirs}, this is version {VERSION}: upgrade the older "
+        "one, servers first"
     )
 
 
@@ -180,8 +230,11 @@ def _no_parcel(start: bytes) -> BadBytes | WrongVersion:
 
 
 def open_envelope(data: Buffer, *, limits: Limits = LIMITS) -> Envelope:
-    """Check and decode an envelope. Its message is whole but for the payload that follows. Raises `BadBytes`, `UnknownType`,
-    `Oversize`."""
+    """Check and decode an envelope.
+
+    Its message is whole but for the payload that follows. Raises `BadBytes`, `UnknownType`,
+    `Oversize`.
+    """
     try:
         envelope: Envelope = _envelopes.decode(data)
     except UnknownClass as error:
@@ -205,18 +258,28 @@ def open_envelope(data: Buffer, *, limits: Limits = LIMITS) -> Envelope:
 def _check_groups(groups: Sequence[Sequence[int]], limits: Limits) -> None:
     """Compare all that is announced with its limit. Raises `BadBytes`, `Oversize`."""
     if not all(groups) or min(map(min, groups)) < 0:
-        raise BadBytes("the envelope declares a payload frame without blocks, or a negative block size")
+        raise BadBytes(
+            "the envelope declares a payload frame without blocks, or a negative block size"
+        )
     if sum(map(len, groups)) > limits.blocks_max:
         raise Oversize(f"the block count exceeds blocks_max ({limits.blocks_max})")
     sizes = [sum(group) for group in groups]
     if max(sizes) > limits.frame_bytes_max:
-        raise Oversize(f"a payload frame of {max(sizes)} bytes exceeds frame_bytes_max ({limits.frame_bytes_max})")
+        raise Oversize(
+            f"a payload frame of {max(sizes)} bytes exceeds frame_bytes_max "
+            f"({limits.frame_bytes_max})"
+        )
     if sum(sizes) > limits.message_bytes_max:
-        raise Oversize(f"a payload of {sum(sizes)} bytes exceeds message_bytes_max ({limits.message_bytes_max})")
+        raise Oversize(
+            f"a payload of {sum(sizes)} bytes exceeds message_bytes_max "
+            f"({limits.message_bytes_max})"
+        )
 
 
 def finish(envelope: Envelope, frames: Sequence[Buffer]) -> None:
-    """Give its message the payload that followed, as views into `frames`, which are kept alive by them. Raises `BadBytes`."""
+    """Give its message the payload that followed, as views into `frames`, which are kept alive by
+    them. Raises `BadBytes`.
+    """
     groups = envelope.groups
     if len(frames) != len(groups):
         raise BadBytes(f"expected {len(groups)} payload frames, got {len(frames)}")

@@ -1,4 +1,6 @@
-"""Outgoing connections to servers: connect, handshake, switch to a direct socket, and detect loss."""
+"""Outgoing connections to servers: connect, handshake, switch to a direct socket, and detect
+loss.
+"""
 
 from __future__ import annotations
 
@@ -7,9 +9,9 @@ import threading
 from hashlib import blake2b
 from typing import Any
 
-from ..core.errors import PeerError
-from ..core.ids import Peer
-from .base import (
+from pinfold.core.errors import PeerError
+from pinfold.core.ids import Peer
+from pinfold.transport.base import (
     CannotConnect,
     IdentityTaken,
     Limits,
@@ -20,16 +22,16 @@ from .base import (
     WrongVersion,
     is_endpoint,
 )
-from .codec import encode
-from .envelope import CONTROLS, VERSION, Envelope, Reject, Welcome
-from .keys import KeyPair, key_of, without_key
-from .links import Link, LinkState
-from .near import Pipe, connect, connect_plain
-from .polled import monotonic_ms
-from .queues import Outbox, Shot, Total
-from .reactor import Connection, Reactor
-from .resolver import Lookup, Resolver
-from .sockets import Dealer
+from pinfold.transport.codec import encode
+from pinfold.transport.direct import Pipe, connect, connect_plain
+from pinfold.transport.envelope import CONTROLS, VERSION, Envelope, Reject, Welcome
+from pinfold.transport.keys import KeyPair, key_of, without_key
+from pinfold.transport.links import Link, LinkState
+from pinfold.transport.polled import monotonic_ms
+from pinfold.transport.queues import Outbox, Shot, Total
+from pinfold.transport.reactor import Connection, Reactor
+from pinfold.transport.resolver import Lookup, Resolver
+from pinfold.transport.sockets import Dealer
 
 
 class Dialer(Reactor):
@@ -43,12 +45,16 @@ class Dialer(Reactor):
         self._nonces = 0
         self._links: dict[str, tuple[Link, Dealer]] = {}
         self._total = Total()
-        self._leaving: dict[str, tuple[Link, Dealer]] = {}  # links for which something has been gathered
+        # Links for which something has been gathered.
+        self._leaving: dict[str, tuple[Link, Dealer]] = {}
 
-    # ---- the interface (base.PolledWire) ------------------------------------------------------------------
+    # ---- the interface (base.PolledWire)
 
     def send(self, target: str, message: Any) -> None:
-        """Take one message for one peer; see `transport.base` for the duties. Raises `MisuseError` for what can't travel."""
+        """Take one message for one peer; see `transport.base` for the duties.
+
+        Raises `MisuseError` for what can't travel.
+        """
         self._check()
         packed = self._pack(target, message, self.version_of(target))
         if packed is not None:
@@ -84,10 +90,13 @@ class Dialer(Reactor):
         self.counters.abandoned += left
         return left
 
-    # ---- the loop -----------------------------------------------------------------------------------------
+    # ---- the loop
 
     def _leave(self) -> bool:
-        """Send what has been gathered for each peer. Whether some of it found no room, and nobody will tell when there is."""
+        """Send what has been gathered for each peer.
+
+        Whether some of it found no room, and nobody will tell when there is.
+        """
         if self._leaving:
             leaving, self._leaving = self._leaving, {}
             for link, dealer in leaving.values():
@@ -102,7 +111,11 @@ class Dialer(Reactor):
             if state is not None:
                 self._lose(link, dealer, state)
                 dealer.connect_anew()
-            if link.near is not None and link.near.connects and now_ms - link.near_ms >= self.limits.plain_ms:
+            if (
+                link.near is not None
+                and link.near.connects
+                and now_ms - link.near_ms >= self.limits.plain_ms
+            ):
                 self._go_far(link, dealer)
             elif link.near is not None and link.near.is_cut:
                 link.near.over = True
@@ -136,7 +149,7 @@ class Dialer(Reactor):
     def _send_seat(self, identity: str, envelope: bytes, frames: list[Shot], size: int) -> None:
         self._refuse_unreachable(identity)  # a client has no connections but its own
 
-    # ---- connections to servers ---------------------------------------------------------------------------
+    # ---- connections to servers
 
     def _send_link(self, endpoint: Peer, envelope: bytes, frames: list[Shot], size: int) -> None:
         link, dealer = self._links.get(endpoint) or self._connect(endpoint)
@@ -165,7 +178,13 @@ class Dialer(Reactor):
             return None, None
         resolve = Resolver.current.lookup_for(without_key(endpoint))
         try:
-            dealer = Dealer(endpoint, self._route_to(endpoint), self.limits, self._key, later=resolve is not None)
+            dealer = Dealer(
+                endpoint,
+                self._route_to(endpoint),
+                self.limits,
+                self._key,
+                later=resolve is not None,
+            )
         except CannotConnect as error:
             self._note(endpoint, "CannotConnect", str(error))
             return None, None
@@ -184,12 +203,23 @@ class Dialer(Reactor):
         if self._key is None and key_of(endpoint):
             return "the endpoint requires authentication: set keys.file to an access key file"
         if self._key is not None and not key_of(endpoint):
-            return "an access key is configured, but the endpoint has no server key: use tcp://HOST:PORT#KEY"
+            return (
+                "an access key is configured, but the endpoint has no server key: use "
+                "tcp://HOST:PORT#KEY"
+            )
         return ""
 
     def _route_to(self, endpoint: Peer) -> bytes:
-        """Our routing id there. Whoever knows it speaks for us, so servers with other keys know others."""
-        return b"pf" + blake2b(key_of(endpoint).encode(), key=self._route, digest_size=len(self._route) - 2).digest()
+        """Our routing id there.
+
+        Whoever knows it speaks for us, so servers with other keys know others.
+        """
+        return (
+            b"pf"
+            + blake2b(
+                key_of(endpoint).encode(), key=self._route, digest_size=len(self._route) - 2
+            ).digest()
+        )
 
     def _drop_link(self, link: Link) -> None:
         _, dealer = self._links.pop(link.endpoint)
@@ -219,7 +249,10 @@ class Dialer(Reactor):
             self._selector.want_room(link.near.fd, link.near.is_full or link.outbox.messages > 0)
 
     def _go_near(self, link: Link, dealer: Dealer, name: str) -> None:
-        """Take the short way, if there is one. Nothing but greetings has gone the other way yet, so all stays in order."""
+        """Take the short way, if there is one.
+
+        Nothing but greetings has gone the other way yet, so all stays in order.
+        """
         name, _, port = name.partition(" ")
         name, port = Resolver.current.direct_sockets(without_key(link.endpoint), name, port)
         route, most = self._route_to(link.endpoint), self.limits.frame_bytes_max
@@ -242,7 +275,13 @@ class Dialer(Reactor):
             self._selector.forget(link.near.fd)
             link.near.close()
             link.near = None
-            self.shared = Shared({endpoint: memory for endpoint, memory in self.shared.items() if endpoint != link.endpoint})
+            self.shared = Shared(
+                {
+                    endpoint: memory
+                    for endpoint, memory in self.shared.items()
+                    if endpoint != link.endpoint
+                }
+            )
 
     def _read_near(self, link: Link, dealer: Dealer, pipe: Pipe) -> None:
         self._read(pipe, lambda frames: self._take(link.endpoint, frames))
@@ -278,7 +317,7 @@ class Dialer(Reactor):
         if hello is not None:
             dealer.send(bytes(encode(hello, self.name, store=self.store_id)[0]))
 
-    # ---- what arrives -------------------------------------------------------------------------------------
+    # ---- what arrives
 
     def _read_link(self, link: Link, dealer: Dealer) -> None:
         self._read(dealer, lambda frames: self._take(link.endpoint, frames))
@@ -286,7 +325,10 @@ class Dialer(Reactor):
             self._pump(link, dealer)
 
     def _admit(self, connection: Connection, envelope: Envelope) -> Peer | None:
-        """From whom a message is; None for a word between wires, which is heard here. Raises `PeerError`."""
+        """From whom a message is; None for a word between wires, which is heard here.
+
+        Raises `PeerError`.
+        """
         link, dealer = self._links[str(connection)]
         link.heard(self._now_ms)
         message = envelope.message
@@ -295,7 +337,8 @@ class Dialer(Reactor):
                 raise WrongSource(f"{link.endpoint} identifies itself as {envelope.source}")
             before = link.state
             if link.welcomed(message.nonce, self._now_ms):
-                if before is not LinkState.UP and envelope.source == link.endpoint:  # else there is a proxy or tunnel between
+                # Else there is a proxy or tunnel between.
+                if before is not LinkState.UP and envelope.source == link.endpoint:
                     self._go_near(link, dealer, message.near)
                 link.name = envelope.source
                 self.store_id = self.store_id or envelope.store

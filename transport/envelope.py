@@ -1,15 +1,18 @@
 """What travels: a message in its envelope, and the few words that wires say to each other.
 
-Small envelopes for one peer travel together, in a *parcel*; the blocks of a large payload follow in frames of their own:
+Small envelopes for one peer travel together, in a *parcel*; the blocks of a large payload follow in
+frames of their own:
 
     parcel    b"PF" version 0x00, then each envelope behind its length (4 bytes, the highest first)
-    envelope  the class `Envelope` in MessagePack: [source, store, blocks, groups, number, [tag, fields]]
+    envelope  the class `Envelope` in MessagePack: [source, store, blocks, groups, number, [tag,
+              fields]]
     tag       the message's class name, out of a closed registry
     fields    the message without its payload (`core/plain.py`)
 
-The version stands before everything that could depend on it. MessagePack alone decides what bytes mean: integers, strings,
-bytes, lists. No class is named by a peer, nothing in a message can be executed, and the registry is made from the type
-`core.events.Message`, so a message that can be sent can be received.
+The version stands before everything that could depend on it. MessagePack alone decides what bytes
+mean: integers, strings, bytes, lists. No class is named by a peer, nothing in a message can be
+executed, and the registry is made from the type `core.events.Message`, so a message that can be
+sent can be received.
 """
 
 from __future__ import annotations
@@ -18,14 +21,16 @@ from typing import Final, get_args
 
 from attrs import define
 
-from ..core.commands import Command, Query, SessionCall
-from ..core.events import Message
-from ..core.ids import Peer
-from ..core.plain import payload_fields
-from ..core.requests import Write
+from pinfold.core.commands import Command, Query, SessionCall
+from pinfold.core.events import Message
+from pinfold.core.ids import Peer
+from pinfold.core.plain import payload_fields
+from pinfold.core.requests import Write
 
 VERSION: Final = 9
-"""Rises only for an incompatible change. Peers of one version ignore trailing fields that they do not know (`plain.added`)."""
+"""Rises only for an incompatible change. Peers of one version ignore trailing fields that they do
+not know (`plain.added`).
+"""
 OLDEST_VERSION: Final = 8
 """Servers answer clients of this version in their own format."""
 
@@ -34,13 +39,16 @@ PREFIXES: Final = {version: MAGIC + bytes((version, 0)) for version in (OLDEST_V
 PREFIX: Final = PREFIXES[VERSION]
 
 
-# ---- what wires say to each other ----------------------------------------------------------------------------
+# ---- what wires say to each other
 
 
 @define
 class Hello:
-    """First word of a connection, said again after each reconnection. `nonce` comes back in the answer, so that an answer
-    to an earlier greeting is not taken for one to this. The version and the store id are those of the envelope."""
+    """First word of a connection, said again after each reconnection.
+
+    `nonce` comes back in the answer, so that an answer to an earlier greeting is not taken for one
+    to this. The version and the store id are those of the envelope.
+    """
 
     identity: str
     nonce: str
@@ -48,8 +56,11 @@ class Hello:
 
 @define
 class Welcome:
-    """You may speak as the identity of the greeting with this nonce. `near`: where to go on, on the same machine; after a space,
-    perhaps, the port at which others may, without encryption."""
+    """You may speak as the identity of the greeting with this nonce.
+
+    `near`: where to go on, on the same machine; after a space, perhaps, the port at which others
+    may, without encryption.
+    """
 
     nonce: str
     near: str = ""
@@ -57,8 +68,10 @@ class Welcome:
 
 @define
 class Reject:
-    """You may not. `reason` is the name of an error: `IdentityTaken`, `WrongStore`, `WrongVersion`, `WrongSource`, `WireBusy`,
-    `UnknownKey`.
+    """You may not.
+
+    `reason` is the name of an error: `IdentityTaken`, `WrongStore`, `WrongVersion`, `WrongSource`,
+    `WireBusy`, `UnknownKey`.
 
     `nonce` "" answers a message that came without a greeting.
     """
@@ -89,7 +102,10 @@ class KeysTold:
 
 @define
 class RunItem:
-    """A write and its block sizes. `shared`: the region and offset of each block, or () if the bytes follow on the socket."""
+    """A write and its block sizes.
+
+    `shared`: the region and offset of each block, or () if the bytes follow on the socket.
+    """
 
     write: Write
     sizes: tuple[int, ...]
@@ -98,7 +114,11 @@ class RunItem:
 
 @define
 class WriteRun:
-    """See `runs.py`. `regions`: all that the node should keep mapped. The descriptors of new ones are attached, in order."""
+    """See `runs.py`.
+
+    `regions`: all that the node should keep mapped. The descriptors of new ones are attached, in
+    order.
+    """
 
     items: tuple[RunItem, ...]
     regions: tuple[int, ...]
@@ -109,11 +129,12 @@ Control = Hello | Welcome | Reject | Probe | KeysAsked | KeysTold | WriteRun
 
 @define(eq=False)
 class Envelope:
-    """One message with what its sender says about itself: its peer name or address, and the id of its metadata store, "" when
-    that is not known yet.
+    """One message with what its sender says about itself: its peer name or address, and the id of
+    its metadata store, "" when that is not known yet.
 
-    A small payload is in `blocks`. Of a larger one `groups` has the sizes in bytes of the blocks in each payload frame that
-    follows, and `number` is the message's on its connection, which those frames bear too.
+    A small payload is in `blocks`. Of a larger one `groups` has the sizes in bytes of the blocks in
+    each payload frame that follows, and `number` is the message's on its connection, which those
+    frames bear too.
     """
 
     source: Peer
@@ -130,7 +151,9 @@ TYPES: Final[dict[str, type]] = MESSAGE_TYPES | {kind.__name__: kind for kind in
 """The closed registry: type tag to class."""
 
 FROM_CALLERS: Final = frozenset((Command, *get_args(Query), *get_args(SessionCall)))
-"""What has values in it that people gave. Their types are looked at before it leaves: the other end could only be silent."""
+"""What has values in it that people gave. Their types are looked at before it leaves: the other end
+could only be silent.
+"""
 
 
 def _payload_field(kind: type) -> str:

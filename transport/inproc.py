@@ -5,9 +5,10 @@
     wire.port("directory/0", handler)        # or with a handler, for `pump`
     for delivery in wire.due(now): ...       # all that has arrived by `now`, in order of arrival
 
-Time is virtual, in milliseconds, and moves only when a caller says so; chance comes from the seed alone. Each direction of each
-link draws from a stream of its own, so that a message more on one link changes nothing on the others: a failing run can be
-shrunk. Nothing here depends on hash order, the clock or the Python version (DET-1).
+Time is virtual, in milliseconds, and moves only when a caller says so; chance comes from the seed
+alone. Each direction of each link draws from a stream of its own, so that a message more on one
+link changes nothing on the others: a failing run can be shrunk. Nothing here depends on hash order,
+the clock or the Python version (DET-1).
 """
 
 from __future__ import annotations
@@ -20,9 +21,9 @@ from typing import Any
 import attrs
 from attrs import define
 
-from ..core.events import PeerUnreachable
-from ..core.ids import Peer
-from .base import LIMITS, Limits, MisuseError
+from pinfold.core.events import PeerUnreachable
+from pinfold.core.ids import Peer
+from pinfold.transport.base import LIMITS, Limits, MisuseError
 
 Handler = Callable[[Peer, Any], None]
 """Called by `pump` as `handler(source, message)`."""
@@ -30,13 +31,18 @@ Handler = Callable[[Peer, Any], None]
 
 @define(frozen=True)
 class Faults:
-    """What one direction of a link does to messages. Chances are from 0 to 1, and are drawn for each message."""
+    """What one direction of a link does to messages.
+
+    Chances are from 0 to 1, and are drawn for each message.
+    """
 
     loss: float = 0.0
     duplicate: float = 0.0
     """A second one arrives, with a delay of its own."""
     reorder: float = 0.0
-    """It is held back for up to `reorder_ms` and overtaken by what was sent later. Otherwise a link keeps its order."""
+    """It is held back for up to `reorder_ms` and overtaken by what was sent later. Otherwise a link
+    keeps its order.
+    """
     reorder_ms: int = 100
     delay_ms: tuple[int, int] = (0, 0)
     """Least and most delay; both ends are possible."""
@@ -104,7 +110,9 @@ class Port:
         self._wire.send(self.name, target, message)
 
     def unreachable(self) -> list[PeerUnreachable]:
-        """Take the peers to which something could not be delivered since the last call; each once."""
+        """Take the peers to which something could not be delivered since the last call; each
+        once.
+        """
         peers, self._unreachable = self._unreachable, {}
         return [PeerUnreachable(peer) for peer in peers]
 
@@ -118,13 +126,21 @@ class Port:
 
 
 class InprocWire:
-    """Connects ports of one process. With `through_codec`, each message is encoded and decoded once on its way, so that what
-    can't cross a real wire doesn't cross this one either (needs msgspec)."""
+    """Connects ports of one process.
+
+    With `through_codec`, each message is encoded and decoded once on its way, so that what can't
+    cross a real wire doesn't cross this one either (needs msgspec).
+    """
 
     def __init__(
-        self, *, seed: int = 0, faults: Faults = PERFECT, through_codec: bool = False, now_ms: int = 0,
+        self,
+        *,
+        seed: int = 0,
+        faults: Faults = PERFECT,
+        through_codec: bool = False,
+        now_ms: int = 0,
         limits: Limits = LIMITS,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.now_ms = now_ms
         self.counters = InprocCounters()
         self.held_back = 0
@@ -139,17 +155,24 @@ class InprocWire:
         self._number = 0
         self._cross: Callable[[str, Any], Any] = _through_codec(limits) if through_codec else _as_is
 
-    # ---- peers and links ----------------------------------------------------------------------------------
+    # ---- peers and links
 
     def port(self, name: str, handler: Handler | None = None) -> Port:
-        """Register a peer. Raises `MisuseError` when the name is taken: each of two such peers would get some of the messages."""
+        """Register a peer.
+
+        Raises `MisuseError` when the name is taken: each of two such peers would get some of the
+        messages.
+        """
         if name in self._ports:
             raise MisuseError(f"{name} already has a port")
         port = self._ports[name] = Port(self, Peer(name), handler)
         return port
 
     def remove(self, name: str) -> None:
-        """The peer is gone; what is on its way to it will not arrive. A new port of that name is another life."""
+        """The peer is gone; what is on its way to it will not arrive.
+
+        A new port of that name is another life.
+        """
         del self._ports[name]
         kept = [entry for entry in self._heap if entry[2].target != name]
         self.counters.unreachable += len(self._heap) - len(kept)
@@ -167,13 +190,17 @@ class InprocWire:
             link.faults = faults
 
     def cut(self, one: str, other: str, *, one_way: bool = False) -> None:
-        """Nothing passes between the two any more, or nothing from `one` to `other`; what is on its way there is lost."""
+        """Nothing passes between the two any more, or nothing from `one` to `other`; what is on its
+        way there is lost.
+        """
         self._cuts[one, other] = None
         if not one_way:
             self._cuts[other, one] = None
 
     def hold(self, one: str, other: str, until_ms: int) -> None:
-        """What the two say to each other arrives at `until_ms` at the earliest, all at once, in its order."""
+        """What the two say to each other arrives at `until_ms` at the earliest, all at once, in its
+        order.
+        """
         for link in (self._link(one, other), self._link(other, one)):
             link.latest_ms = max(link.latest_ms, until_ms)
 
@@ -187,15 +214,19 @@ class InprocWire:
     def _link(self, source: str, target: str) -> _Link:
         link = self._links.get((source, target))
         if link is None:
-            # A string seed is hashed by `random` with SHA-512, not by `hash`: the same under any PYTHONHASHSEED.
+            # A string seed is hashed by `random` with SHA-512, not by `hash`: the same under any
+            # PYTHONHASHSEED.
             chance = random.Random(f"{self._seed} {len(source)} {source} {target}")
             link = self._links[source, target] = _Link(self._faults, chance)
         return link
 
-    # ---- sending ------------------------------------------------------------------------------------------
+    # ---- sending
 
     def send(self, source: str, target: str, message: Any) -> None:
-        """Put a message on its way. Raises only what the codec raises for a value that can't travel."""
+        """Put a message on its way.
+
+        Raises only what the codec raises for a value that can't travel.
+        """
         self.counters.sent += 1
         if target not in self._ports:
             self.counters.unreachable += 1
@@ -204,8 +235,12 @@ class InprocWire:
             self.counters.cut += 1
         else:
             link = self._link(source, target)
-            # Every chance is drawn for every message: so one fault's setting doesn't shift the luck of the others.
-            lost, twice = link.chance.random() < link.faults.loss, link.chance.random() < link.faults.duplicate
+            # Every chance is drawn for every message: so one fault's setting doesn't shift the luck
+            # of the others.
+            lost, twice = (
+                link.chance.random() < link.faults.loss,
+                link.chance.random() < link.faults.duplicate,
+            )
             first, second = self._arrival(link), self._arrival(link)
             if lost:
                 self.counters.lost += 1
@@ -216,7 +251,10 @@ class InprocWire:
                     self._fly(second, source, target, message)
 
     def _arrival(self, link: _Link) -> tuple[int, bool]:
-        """`(when, whether it keeps the order)`, from three draws. `random()` alone is promised to be the same everywhere."""
+        """`(when, whether it keeps the order)`, from three draws.
+
+        `random()` alone is promised to be the same everywhere.
+        """
         faults = link.faults
         least, most = faults.delay_ms
         delay = least + int(link.chance.random() * (most - least + 1))
@@ -238,14 +276,16 @@ class InprocWire:
             self.held_back += 1
         self._number += 1
         message = self._cross(source, message)
-        heappush(self._heap, (at_ms, self._number, Delivery(at_ms, Peer(source), Peer(target), message)))
+        heappush(
+            self._heap, (at_ms, self._number, Delivery(at_ms, Peer(source), Peer(target), message))
+        )
 
     def _tell(self, source: str, target: str) -> None:
         port = self._ports.get(source)
         if port is not None:
             port.note_unreachable(Peer(target))
 
-    # ---- arriving -----------------------------------------------------------------------------------------
+    # ---- arriving
 
     @property
     def in_flight(self) -> int:
@@ -253,11 +293,16 @@ class InprocWire:
 
     @property
     def next_ms(self) -> int | None:
-        """When the next message arrives (it may still be lost to a cut); None when nothing is on its way."""
+        """When the next message arrives (it may still be lost to a cut); None when nothing is on
+        its way.
+        """
         return self._heap[0][0] if self._heap else None
 
     def deliver_next(self, by_ms: int | None = None) -> Delivery | None:
-        """The next message to arrive, by `by_ms` or however late; time moves to its arrival. None when there is none."""
+        """The next message to arrive, by `by_ms` or however late; time moves to its arrival.
+
+        None when there is none.
+        """
         while self._heap and (by_ms is None or self._heap[0][0] <= by_ms):
             at_ms, _, delivery = heappop(self._heap)
             self.now_ms = max(self.now_ms, at_ms)
@@ -269,15 +314,19 @@ class InprocWire:
         return None
 
     def due(self, now_ms: int) -> list[Delivery]:
-        """Move time to `now_ms` and take everything that has arrived by then, in order of arrival."""
+        """Move time to `now_ms` and take everything that has arrived by then, in order of
+        arrival.
+        """
         arrived = list(iter(lambda: self.deliver_next(now_ms), None))
         self.now_ms = max(self.now_ms, now_ms)
         return arrived
 
     def pump(self, now_ms: int, deliveries_max: int = 1_000_000) -> int:
-        """Call the handlers of everything that arrives by `now_ms`, what they send at once included, one at a time.
+        """Call the handlers of everything that arrives by `now_ms`, what they send at once
+        included, one at a time.
 
-        Gives the number of deliveries. Raises `MisuseError` after `deliveries_max` of them: the peers talk in circles.
+        Gives the number of deliveries. Raises `MisuseError` after `deliveries_max` of them: the
+        peers talk in circles.
         """
         count = 0
         while (delivery := self.deliver_next(now_ms)) is not None:
@@ -297,7 +346,7 @@ def _as_is(source: str, message: Any) -> Any:
 
 
 def _through_codec(limits: Limits) -> Callable[[str, Any], Any]:
-    from .codec import decode, encode
+    from pinfold.transport.codec import decode, encode
 
     def cross(source: str, message: Any) -> Any:
         return decode(encode(message, source, limits=limits), limits=limits)[1]

@@ -2,13 +2,14 @@
 
     tcp://10.0.0.1:7400#KEY      client/HOST:PID:7f3a#KEY
 
-With keys each peer's name ends with the public half of its key. A wire takes a name only from a connection that has proved to own
-that half, so whoever sees from whom a message is has the key too, and asks the `Guests` what its owner may do. Without keys no
-name has one, and everybody may come.
+With keys each peer's name ends with the public half of its key. A wire takes a name only from a
+connection that has proved to own that half, so whoever sees from whom a message is has the key too,
+and asks the `Guests` what its owner may do. Without keys no name has one, and everybody may come.
 
-The directory reads the list from a file, and its nodes ask it for that again and again, so it is kept in one place. A node that
-can't reach its directory goes on with what it was told last. ZeroMQ asks whether a key may come when a connection begins, never
-again: so the wire closes the connections of a key that was withdrawn.
+The directory reads the list from a file, and its nodes ask it for that again and again, so it is
+kept in one place. A node that can't reach its directory goes on with what it was told last. ZeroMQ
+asks whether a key may come when a connection begins, never again: so the wire closes the
+connections of a key that was withdrawn.
 """
 
 from __future__ import annotations
@@ -21,13 +22,15 @@ from typing import Final
 
 from attrs import define, field
 
-from ..core.ids import Peer
+from pinfold.core.ids import Peer
 
 KEY_CHARS: Final = 43
 """32 bytes, in the letters that may stand in an address."""
 
 DIRECTORY: Final = "directory"
-"""The role of a directory's key. Nodes know it from the address that they were given, and from nowhere else."""
+"""The role of a directory's key. Nodes know it from the address that they were given, and from
+nowhere else.
+"""
 
 
 def text_of(raw: bytes) -> str:
@@ -65,7 +68,10 @@ class KeyPair:
 
 
 def identity_of(token: str, key: KeyPair | None) -> str:
-    """The name of a client that connects with this key, or without one. It tells people where its process is."""
+    """The name of a client that connects with this key, or without one.
+
+    It tells people where its process is.
+    """
     name = f"client/{os.uname().nodename}:{os.getpid()}:{token}"
     return name if key is None else key.name(name)
 
@@ -73,10 +79,15 @@ def identity_of(token: str, key: KeyPair | None) -> str:
 class Guests:
     """The role of each key that may come to a server. See the module.
 
-    `read` gives the list when it has changed, and None when it has not; a server without it asks the first of its `directories`.
+    `read` gives the list when it has changed, and None when it has not; a server without it asks
+    the first of its `directories`.
     """
 
-    def __init__(self, read: Callable[[], Mapping[str, str] | None] | None = None, directories: Sequence[str] = ()) -> None:
+    def __init__(
+        self,
+        read: Callable[[], Mapping[str, str] | None] | None = None,
+        directories: Sequence[str] = (),
+    ) -> None:
         self._read = read
         self._fixed = {key_of(directory): DIRECTORY for directory in directories}
         self.teller = Peer(directories[0]) if directories else None
@@ -87,7 +98,10 @@ class Guests:
         self.look()
 
     def look(self) -> bool:
-        """Read the list again. Whether it has changed. Raises what `read` raises; then the last one counts."""
+        """Read the list again.
+
+        Whether it has changed. Raises what `read` raises; then the last one counts.
+        """
         found = self._read() if self._read is not None else None
         return found is not None and self.take(found)
 

@@ -4,8 +4,9 @@
         |                 |                 |
         `----- too late, lost or rejected --'--> DOWN | SILENT | REJECTED   messages are refused at once
 
-Each state may still become UP: ZeroMQ tries to connect in every state, and greetings are repeated while a connection exists.
-A server that has been silent for a while is greeted in UP too: the kernel takes messages also for a process that stands still.
+Each state may still become UP: ZeroMQ tries to connect in every state, and greetings are repeated
+while a connection exists. A server that has been silent for a while is greeted in UP too: the
+kernel takes messages also for a process that stands still.
 """
 
 from __future__ import annotations
@@ -13,12 +14,12 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import Final
 
-from ..core.ids import Peer
-from .base import IdentityTaken, Limits
-from .envelope import Hello, Reject
-from .near import Pipe
-from .queues import Outbox, Total
-from .resolver import Lookup
+from pinfold.core.ids import Peer
+from pinfold.transport.base import IdentityTaken, Limits
+from pinfold.transport.direct import Pipe
+from pinfold.transport.envelope import Hello, Reject
+from pinfold.transport.queues import Outbox, Total
+from pinfold.transport.resolver import Lookup
 
 
 class LinkState(IntEnum):
@@ -39,7 +40,8 @@ class Link:
 
     def __init__(self, endpoint: Peer, limits: Limits, total: Total, now_ms: int) -> None:
         self.endpoint = endpoint
-        self.name = ""  # what the server calls itself; its endpoint may be another way to say the same
+        # What the server calls itself; its endpoint may be another way to say the same.
+        self.name = ""
         self.state = LinkState.CONNECTING
         self.outbox = Outbox(limits, total)
         self.used_ms = now_ms
@@ -100,7 +102,9 @@ class Link:
         return True
 
     def rejected(self, reject: Reject, now_ms: int) -> LinkState | None:
-        """The state that the lost link gets; None to go on greeting, because the identity may soon be free."""
+        """The state that the lost link gets; None to go on greeting, because the identity may soon
+        be free.
+        """
         if reject.nonce not in ("", self._nonce):
             return None
         if reject.reason != IdentityTaken.__name__:

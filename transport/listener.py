@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from ..core.errors import PeerError, WorldError
-from ..core.ids import Peer
-from .base import (
+from pinfold.core.errors import PeerError, WorldError
+from pinfold.core.ids import Peer
+from pinfold.transport.base import (
     LIMITS,
     CannotBind,
     CannotConnect,
@@ -19,42 +19,69 @@ from .base import (
     WrongVersion,
     is_endpoint,
 )
-from .codec import encode
-from .dialer import Dialer
-from .envelope import CONTROLS, VERSION, Control, Envelope, Hello, KeysAsked, KeysTold, Probe, Reject, Welcome, WriteRun
-from .keys import Guests, KeyPair, key_of, without_key
-from .links import LinkState
-from .near import Pipe, listen, listen_plain, name_of
-from .polled import monotonic_ms
-from .queues import PART_BYTES, Outbox, Seat, Seats, Shot
-from .reactor import Connection
-from .sockets import NoRoute, Router
+from pinfold.transport.codec import encode
+from pinfold.transport.dialer import Dialer
+from pinfold.transport.direct import Pipe, listen, listen_plain, name_of
+from pinfold.transport.envelope import (
+    CONTROLS,
+    VERSION,
+    Control,
+    Envelope,
+    Hello,
+    KeysAsked,
+    KeysTold,
+    Probe,
+    Reject,
+    Welcome,
+    WriteRun,
+)
+from pinfold.transport.keys import Guests, KeyPair, key_of, without_key
+from pinfold.transport.links import LinkState
+from pinfold.transport.polled import monotonic_ms
+from pinfold.transport.queues import PART_BYTES, Outbox, Seat, Seats, Shot
+from pinfold.transport.reactor import Connection
+from pinfold.transport.sockets import NoRoute, Router
 
 _ANYWHERE: Final = ("tcp://0.0.0.0:", "tcp://[::]:")
 
 
 class Listener(Dialer):
-    """A peer that listens at `bind` and is known to others as `address`: `advertise`, or where it really listens.
+    """A peer that listens at `bind` and is known to others as `address`: `advertise`, or where it
+    really listens.
 
-    Port 0 chooses a free one. Loopback is the default; listening on all interfaces needs an `advertise` that others can reach.
-    `memory`: a descriptor of what peers on this machine may read, if they `may_read` it; -1: nothing. With a `key` only `guests`
-    come; what is said to them is encrypted between machines, unless `plain` lets all but the greetings go as they are.
-    Raises `CannotBind`.
+    Port 0 chooses a free one. Loopback is the default; listening on all interfaces needs an
+    `advertise` that others can reach. `memory`: a descriptor of what peers on this machine may
+    read, if they `may_read` it; -1: nothing. With a `key` only `guests` come; what is said to them
+    is encrypted between machines, unless `plain` lets all but the greetings go as they are. Raises
+    `CannotBind`.
     """
 
     def __init__(
-        self, bind: str = "tcp://127.0.0.1:0", *, advertise: str = "", store_id: str = "", limits: Limits = LIMITS,
-        memory: int = -1, may_read: Callable[[str], bool] = bool, key: KeyPair | None = None, guests: Guests | None = None,
+        self,
+        bind: str = "tcp://127.0.0.1:0",
+        *,
+        advertise: str = "",
+        store_id: str = "",
+        limits: Limits = LIMITS,
+        memory: int = -1,
+        may_read: Callable[[str], bool] = bool,
+        key: KeyPair | None = None,
+        guests: Guests | None = None,
         plain: bool = False,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._memory = memory
         self._may_read = may_read
         self._guests = guests or Guests()
         self._guests_ms = 0
         self._router = Router(bind, limits, key, self._may_come)
-        if not advertise and (without_key(self._router.address).startswith(_ANYWHERE) or not is_endpoint(self._router.address)):
+        if not advertise and (
+            without_key(self._router.address).startswith(_ANYWHERE)
+            or not is_endpoint(self._router.address)
+        ):
             self._router.close()
-            raise CannotBind(f"cannot derive an advertised address from {bind}: pass --advertise tcp://HOST:PORT")
+            raise CannotBind(
+                f"cannot derive an advertised address from {bind}: pass --advertise tcp://HOST:PORT"
+            )
         super().__init__(advertise or self._router.address, store_id, limits, key)
         self.address = Peer(self.name)
         self._seats = Seats(limits, self._total)
@@ -70,7 +97,9 @@ class Listener(Dialer):
             self._router.close()
             raise CannotBind(f"cannot create the socket for same-host peers: {error}") from error
         self._near_name = name_of(self._listener)
-        self._plain = listen_plain(without_key(self._router.address)) if plain or key is None else None
+        self._plain = (
+            listen_plain(without_key(self._router.address)) if plain or key is None else None
+        )
         if self._plain is not None:
             self._near_name += f" {self._plain.getsockname()[1]}"
             self._selector.listen(self._plain.fileno(), lambda: self._accept_near(self._plain))
@@ -78,7 +107,7 @@ class Listener(Dialer):
         """Whoever has come the short way and not said who he is, and since when."""
         self._selector.listen(self._listener.fileno(), lambda: self._accept_near(self._listener))
 
-    # ---- to clients ---------------------------------------------------------------------------------------
+    # ---- to clients
 
     def _send_seat(self, identity: str, envelope: bytes, frames: list[Shot], size: int) -> None:
         seat = self._seats.of(identity)
@@ -102,7 +131,9 @@ class Listener(Dialer):
                 seat.outbox.pump(lambda shot: self._router.send(seat.route, shot, seat.untaken))
             else:
                 seat.near.pump(seat.outbox)
-                self._selector.want_room(seat.near.fd, seat.near.is_full or seat.outbox.messages > 0)
+                self._selector.want_room(
+                    seat.near.fd, seat.near.is_full or seat.outbox.messages > 0
+                )
         except NoRoute:
             self.counters.abandoned += self._seats.leave(seat)
             self._assembler.drop(seat.route)
@@ -126,7 +157,10 @@ class Listener(Dialer):
 
     def _close_more(self) -> int:
         left = sum(seat.outbox.clear() for seat in self._seats.all())
-        for pipe in (*[seat.near for seat in self._seats.all()], *[pipe for pipe, _ in self._coming.values()]):
+        for pipe in (
+            *[seat.near for seat in self._seats.all()],
+            *[pipe for pipe, _ in self._coming.values()],
+        ):
             if pipe is not None:
                 pipe.close()
         self._listener.close()
@@ -135,7 +169,7 @@ class Listener(Dialer):
         self._router.close()
         return left
 
-    # ---- who may come -------------------------------------------------------------------------------------
+    # ---- who may come
 
     def _may_come(self, key: str, address: str, since_ms: int) -> bool | None:
         if key not in self._guests.roles:  # it may have been put on the list just now
@@ -156,8 +190,10 @@ class Listener(Dialer):
             self._router.gate.answer(self._now_ms)
 
     def _prove(self, source: str) -> None:
-        """Whoever speaks for the first time on a connection owns the key in his name, and it may come. Only servers are named by
-        an address: we connect to it. Raises `UnknownKey`, `WrongSource`."""
+        """Whoever speaks for the first time on a connection owns the key in his name, and it may
+        come. Only servers are named by an address: we connect to it. Raises `UnknownKey`,
+        `WrongSource`.
+        """
         key = self._router.last_key()
         if key not in self._guests.roles:
             raise UnknownKey(f"key {key} has been revoked")
@@ -165,7 +201,10 @@ class Listener(Dialer):
             raise WrongSource(f"key {key} may not identify as {source}")
 
     def _renew_guests(self, now_ms: int) -> None:
-        """Keep the list up to date: read it, or ask the directory for it. Who is no longer on it is cut off."""
+        """Keep the list up to date: read it, or ask the directory for it.
+
+        Who is no longer on it is cut off.
+        """
         self._guests_ms = now_ms + (self.limits.guests_ms if self._guests.version else 0)
         try:
             changed = self._guests.look()
@@ -177,7 +216,9 @@ class Listener(Dialer):
         teller = self._guests.teller
         if teller in self._links:
             dealer = self._links[teller][1]
-            dealer.send(bytes(encode(KeysAsked(self._guests.version), self.name, store=self.store_id)[0]))
+            dealer.send(
+                bytes(encode(KeysAsked(self._guests.version), self.name, store=self.store_id)[0])
+            )
 
     def _part(self) -> None:
         """Close what is open to and from keys that were withdrawn."""
@@ -201,7 +242,7 @@ class Listener(Dialer):
             return "its key is not on the allowlist"
         return why_not
 
-    # ---- from anybody -------------------------------------------------------------------------------------
+    # ---- from anybody
 
     def _chores(self, now_ms: int) -> None:
         super()._chores(now_ms)
@@ -210,7 +251,11 @@ class Listener(Dialer):
         self._answer_gate()
         why = self._router.why_full()
         if why:
-            self._note(self.name, CannotConnect.__name__, f"this server cannot accept more connections: {why}")
+            self._note(
+                self.name,
+                CannotConnect.__name__,
+                f"this server cannot accept more connections: {why}",
+            )
         self.counters.hung_up += self._router.hang_up(now_ms - self.limits.stranger_ms)
         for pipe, since_ms in list(self._coming.values()):
             if now_ms - since_ms >= self.limits.stranger_ms:
@@ -222,8 +267,13 @@ class Listener(Dialer):
         except (BlockingIOError, ConnectionAbortedError):
             return  # gone again
         except OSError as error:
-            # Who waits at the door is turned away with it, and goes by ZeroMQ, as all others from now on.
-            self._note(self.name, CannotConnect.__name__, f"the direct socket failed; same-host peers now use ZeroMQ: {error}")
+            # Who waits at the door is turned away with it, and goes by ZeroMQ, as all others from
+            # now on.
+            self._note(
+                self.name,
+                CannotConnect.__name__,
+                f"the direct socket failed; same-host peers now use ZeroMQ: {error}",
+            )
             self._near_name = ""
             self._selector.forget(listener.fileno())
             listener.close()
@@ -234,7 +284,10 @@ class Listener(Dialer):
         self._selector.listen(pipe.fd, lambda: self._seat_near(pipe))
 
     def _seat_near(self, pipe: Pipe) -> None:
-        """Its first word is the routing id of a connection that has greeted. That is known to nobody else."""
+        """Its first word is the routing id of a connection that has greeted.
+
+        That is known to nobody else.
+        """
         said = pipe.receive()
         if said is None and not pipe.over:
             return
@@ -266,7 +319,10 @@ class Listener(Dialer):
             self._pump_seat(seat)
 
     def _leave_seat(self, seat: Seat, pipe: Pipe) -> None:
-        """The short way to a peer is over. What is sent from now on goes by ZeroMQ, until there is another."""
+        """The short way to a peer is over.
+
+        What is sent from now on goes by ZeroMQ, until there is another.
+        """
         seat.near = None
         self._end_near(pipe)
         self.counters.abandoned += seat.outbox.clear()
@@ -282,7 +338,13 @@ class Listener(Dialer):
             size = sum(map(len, frames))
             if size > self.limits.stranger_bytes_max:
                 most = self.limits.stranger_bytes_max
-                self._refuse(route, Oversize(f"a message of {size} bytes exceeds the limit of {most} before the handshake"))
+                self._refuse(
+                    route,
+                    Oversize(
+                        f"a message of {size} bytes exceeds the limit of {most} before the "
+                        "handshake"
+                    ),
+                )
                 return
         self._take(route, frames)
 
@@ -297,20 +359,33 @@ class Listener(Dialer):
         source, message = envelope.source, envelope.message
         seat = self._seats.at(connection)
         is_handshake = type(message) in CONTROLS and type(message) is not WriteRun
-        if (seat is None or seat.identity != source or is_handshake) and not self._greeted(connection, envelope):
+        if (seat is None or seat.identity != source or is_handshake) and not self._greeted(
+            connection, envelope
+        ):
             return None
         if not is_endpoint(source) or source in self._links:
             return source
-        # A server that we have connected to is known by the endpoint that we were given for it, whatever it calls itself.
-        return next((link.endpoint for link, _ in self._links.values() if link.name == source), source)
+        # A server that we have connected to is known by the endpoint that we were given for it,
+        # whatever it calls itself.
+        return next(
+            (link.endpoint for link, _ in self._links.values() if link.name == source), source
+        )
 
     def _greeted(self, route: bytes, envelope: Envelope) -> bool:
-        """Hear a word between wires, or a message that stands for a greeting: True if it is let in. Raises `WrongSource`."""
+        """Hear a word between wires, or a message that stands for a greeting: True if it is let in.
+        Raises `WrongSource`.
+        """
         source, message = envelope.source, envelope.message
         if isinstance(message, Probe | Welcome | Reject | KeysTold):
             return False
-        if route.startswith(b"\0") and self._seats.of(source) is not None and self._seats.at(route) is None:
-            return False  # ZeroMQ has made this route up: for what is left of a connection that its peer has made anew
+        if (
+            route.startswith(b"\0")
+            and self._seats.of(source) is not None
+            and self._seats.at(route) is None
+        ):
+            # ZeroMQ has made this route up: for what is left of a connection that its peer has made
+            # anew.
+            return False
         if self._key is not None:
             self._prove(source)
         nonce = message.nonce if isinstance(message, Hello) else ""
@@ -334,7 +409,9 @@ class Listener(Dialer):
             self._say(route, Welcome(nonce, self._near_name))
             return False
         if isinstance(message, KeysAsked):
-            if message.version != self._guests.version and self._guests.role_of(source).startswith("node:"):
+            if message.version != self._guests.version and self._guests.role_of(source).startswith(
+                "node:"
+            ):
                 self._say(route, KeysTold(tuple(self._guests.roles.items())))
             return False
         return True
@@ -344,7 +421,11 @@ class Listener(Dialer):
             super()._refuse(connection, error)
             return
         seat = self._seats.at(connection)
-        self._note(seat.identity if seat else f"connection {connection.hex()}", type(error).__name__, str(error))
+        self._note(
+            seat.identity if seat else f"connection {connection.hex()}",
+            type(error).__name__,
+            str(error),
+        )
         if isinstance(error, WrongVersion | WrongStore | UnknownKey):
             self._reject(connection, Reject("", type(error).__name__, str(error)))
 
@@ -356,11 +437,16 @@ class Listener(Dialer):
         self._say(route, reject)
 
     def _say(self, route: bytes, control: Control) -> bool:
-        """Say something to one connection; False when it is gone. Without room it is lost: greetings are repeated anyway."""
+        """Say something to one connection; False when it is gone.
+
+        Without room it is lost: greetings are repeated anyway.
+        """
         seat = self._seats.at(route)
         version = self._version if seat is None else seat.outbox.version
         try:
-            self._router.send(route, bytes(encode(control, self.name, store=self.store_id, version=version)[0]))
+            self._router.send(
+                route, bytes(encode(control, self.name, store=self.store_id, version=version)[0])
+            )
         except NoRoute:
             return False
         return True

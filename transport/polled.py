@@ -1,7 +1,9 @@
-"""What every polled wire has besides its sockets: one owner thread, posts of other threads, problems, undeliverable messages.
+"""What every polled wire has besides its sockets: one owner thread, posts of other threads,
+problems, undeliverable messages.
 
-Sockets of ZeroMQ end the whole process, sooner or later, when two threads or a forked child touch them. So the owner is checked
-on every call, and other threads have exactly three doors: `post`, `wake` and `close`.
+Sockets of ZeroMQ end the whole process, sooner or later, when two threads or a forked child touch
+them. So the owner is checked on every call, and other threads have exactly three doors: `post`,
+`wake` and `close`.
 """
 
 from __future__ import annotations
@@ -14,12 +16,20 @@ from collections import deque
 from contextlib import suppress
 from typing import Any, Self
 
-from ..core.events import PeerUnreachable
-from ..core.ids import Peer
-from .base import Counters, Limits, MisuseError, Oversize, Problem, WireBusy, WireClosed
-from .codec import compose
-from .envelope import VERSION
-from .queues import Shot, labelled
+from pinfold.core.events import PeerUnreachable
+from pinfold.core.ids import Peer
+from pinfold.transport.base import (
+    Counters,
+    Limits,
+    MisuseError,
+    Oversize,
+    Problem,
+    WireBusy,
+    WireClosed,
+)
+from pinfold.transport.codec import compose
+from pinfold.transport.envelope import VERSION
+from pinfold.transport.queues import Shot, labelled
 
 
 def monotonic_ms() -> int:
@@ -62,29 +72,40 @@ class PolledBase(ABC):
     def close(self) -> int:
         """See `base.PolledWire`."""
 
-    # ---- for the owner ------------------------------------------------------------------------------------
+    # ---- for the owner
 
     def unreachable(self) -> list[PeerUnreachable]:
-        """Take the peers to which something could not be delivered since the last call; each once."""
+        """Take the peers to which something could not be delivered since the last call; each
+        once.
+        """
         peers, self._unreachable = self._unreachable, {}
         return [PeerUnreachable(peer) for peer in peers]
 
     def take_problems(self) -> list[Problem]:
-        """Take what was refused since the last call, for the log. The oldest are gone if there were many; see the counters."""
+        """Take what was refused since the last call, for the log.
+
+        The oldest are gone if there were many; see the counters.
+        """
         problems = list(self._problems)
         self._problems.clear()
         return problems
 
-    # ---- for any thread -----------------------------------------------------------------------------------
+    # ---- for any thread
 
     def post(self, target: str, message: Any) -> None:
-        """Queue a message for the loop to send; posts of one thread keep their order. Raises `WireBusy`, `WireClosed`."""
+        """Queue a message for the loop to send; posts of one thread keep their order.
+
+        Raises `WireBusy`, `WireClosed`.
+        """
         self._check_process()
         with self._lock:
             if self._closing or self._closed:
                 raise WireClosed("the transport is closed; the message was not queued")
             if len(self._posts) >= self.limits.posts_max:
-                raise WireBusy(f"the queue is full (posts_max is {self.limits.posts_max}); the message was not queued")
+                raise WireBusy(
+                    f"the queue is full (posts_max is {self.limits.posts_max}); the message was "
+                    "not queued"
+                )
             self._posts.append((target, message))
             os.eventfd_write(self._wake_fd, 1)
 
@@ -96,7 +117,7 @@ class PolledBase(ABC):
                 self._knocked = True
                 os.eventfd_write(self._wake_fd, 1)
 
-    # ---- inside -------------------------------------------------------------------------------------------
+    # ---- inside
 
     def _check(self) -> None:
         """Checked in every call of the owner. Raises `WireClosed`, `MisuseError`."""
@@ -105,15 +126,21 @@ class PolledBase(ABC):
         self._check_process()
         if threading.get_ident() != self._owner:
             raise MisuseError(
-                "a transport belongs to the thread that created it; other threads may only post(), wake() or close()"
+                "a transport belongs to the thread that created it; other threads may only "
+                "post(), wake() or close()"
             )
 
     def _check_process(self) -> None:
         if os.getpid() != self._process:
-            raise MisuseError("a transport cannot be used after a fork: create a new one in the child")
+            raise MisuseError(
+                "a transport cannot be used after a fork: create a new one in the child"
+            )
 
     def _take_posts(self) -> list[tuple[str, Any]]:
-        """The messages that other threads have posted. Only the owner sets `_woken`, here, so no call of `wake` is lost."""
+        """The messages that other threads have posted.
+
+        Only the owner sets `_woken`, here, so no call of `wake` is lost.
+        """
         with self._lock:
             posts, self._posts = list(self._posts), deque()
             self._woken, self._knocked = self._woken or self._knocked, False
@@ -145,13 +172,23 @@ class PolledBase(ABC):
         self._unreachable[Peer(peer)] = None
         self._news = True
 
-    def _pack(self, target: str, message: Any, version: int = VERSION) -> tuple[bytes, list[Shot], int] | None:
-        """A message as its envelope and the frames of a large payload, with its size in bytes. None, and a problem, when it is
-        above a limit: a server must not end because somebody asked it for an answer that is too long."""
+    def _pack(
+        self, target: str, message: Any, version: int = VERSION
+    ) -> tuple[bytes, list[Shot], int] | None:
+        """A message as its envelope and the frames of a large payload, with its size in bytes.
+
+        None, and a problem, when it is above a limit: a server must not end because somebody asked
+        it for an answer that is too long.
+        """
         number = self._message_number = self._message_number + 1
         try:
             envelope, payload = compose(
-                message, self.name, store=self.store_id, limits=self.limits, number=number, version=version
+                message,
+                self.name,
+                store=self.store_id,
+                limits=self.limits,
+                number=number,
+                version=version,
             )
         except Oversize as error:
             self.counters.refused_oversize += 1

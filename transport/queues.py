@@ -1,8 +1,10 @@
-"""The bounded tables behind a wire, without any socket: what waits for a peer, who sits where, what has arrived in part.
+"""The bounded tables behind a wire, without any socket: what waits for a peer, who sits where, what
+has arrived in part.
 
-ZeroMQ bounds its queues by messages; one message here may be 64 MiB or 60 bytes, so bytes are bounded in these. What leaves is a
-*shot*, a ZeroMQ message of one frame: many small messages, or a part of a large one. In one multipart message nothing would leave
-before the last frame was queued and nothing arrive before the last frame was there, which costs a third of the rate. And a socket
+ZeroMQ bounds its queues by messages; one message here may be 64 MiB or 60 bytes, so bytes are
+bounded in these. What leaves is a *shot*, a ZeroMQ message of one frame: many small messages, or a
+part of a large one. In one multipart message nothing would leave before the last frame was queued
+and nothing arrive before the last frame was there, which costs a third of the rate. And a socket
 whose connection is made again while somebody reads a multipart message ends the whole process.
 """
 
@@ -15,14 +17,17 @@ from typing import Any, Final, Protocol
 
 from attrs import define, field
 
-from .base import BadBytes, Counters, Limits, Oversize, is_endpoint
-from .codec import Block, finish, parcel
-from .envelope import PREFIXES, VERSION, Envelope
+from pinfold.transport.base import BadBytes, Counters, Limits, Oversize, is_endpoint
+from pinfold.transport.codec import Block, finish, parcel
+from pinfold.transport.envelope import PREFIXES, VERSION, Envelope
 
 
 @define(eq=False)
 class Lent:
-    """A payload frame behind its label, whose blocks are still the caller's. It leaves from there at once, or is copied."""
+    """A payload frame behind its label, whose blocks are still the caller's.
+
+    It leaves from there at once, or is copied.
+    """
 
     parts: list[Block]
     size: int
@@ -40,7 +45,9 @@ def owned(shot: Shot) -> bytes | memoryview:
 
 
 _PARTS_MAX: Final = 512
-"""Of what leaves uncopied: the kernel takes 1,024 at once, and small ones are copied sooner than counted."""
+"""Of what leaves uncopied: the kernel takes 1,024 at once, and small ones are copied sooner than
+counted.
+"""
 
 PART_MAGIC: Final = b"PP"
 _PART: Final = struct.Struct(">2sBxIQ")
@@ -64,12 +71,15 @@ def unpack_part(shot: memoryview) -> tuple[int, int, memoryview] | None:
 
 def labelled(payload: list[list[Block]], number: int, version: int = VERSION) -> list[Shot]:
     """The frames of a large payload."""
-    return [_behind(pack_part(index, number, version), frame) for index, frame in enumerate(payload, 1)]
+    return [
+        _behind(pack_part(index, number, version), frame) for index, frame in enumerate(payload, 1)
+    ]
 
 
 def _behind(label: bytes, frame: list[Block]) -> Shot:
-    """Blocks that were copied for us alone, with room before them (`headroom` of what they are views of), are sent from where
-    they are. Once: then the room is taken."""
+    """Blocks that were copied for us alone, with room before them (`headroom` of what they are
+    views of), are sent from where they are. Once: then the room is taken.
+    """
     whole = getattr(frame[0], "obj", None)
     room = getattr(whole, "headroom", 0)
     if whole is None or room < PART_BYTES or not whole.is_all(frame):
@@ -81,7 +91,7 @@ def _behind(label: bytes, frame: list[Block]) -> Shot:
     return shot
 
 
-# ---- outgoing ------------------------------------------------------------------------------------------------
+# ---- outgoing
 
 
 @define
@@ -113,10 +123,16 @@ class Outbox:
 
     def put(self, envelope: bytes, frames: list[Shot], size: int) -> bool:
         """Queue a message of `size` bytes; False, and no change, when a limit would be passed."""
-        if self.messages >= self._limits.outbox_messages_max or self.bytes + size > self._limits.outbox_bytes_max:
+        if (
+            self.messages >= self._limits.outbox_messages_max
+            or self.bytes + size > self._limits.outbox_bytes_max
+        ):
             return False
         limits = self._limits
-        if self._envelope_bytes + len(envelope) > limits.parcel_bytes or len(self._envelopes) >= limits.parcel_messages_max:
+        if (
+            self._envelope_bytes + len(envelope) > limits.parcel_bytes
+            or len(self._envelopes) >= limits.parcel_messages_max
+        ):
             self._close_parcel()
         self._envelopes.append(envelope)
         self._envelope_bytes += len(envelope)
@@ -132,7 +148,9 @@ class Outbox:
         return True
 
     def own(self, frames: int) -> None:
-        """Copy what has not left of the last message, of so many frames: its blocks may change from now on."""
+        """Copy what has not left of the last message, of so many frames: its blocks may change from
+        now on.
+        """
         shots = self._shots
         for at in range(-min(frames, len(shots)), 0):
             shots[at] = owned(shots[at][0]), shots[at][1]
@@ -165,7 +183,7 @@ class Outbox:
         return given_up
 
 
-# ---- who sits where ------------------------------------------------------------------------------------------
+# ---- who sits where
 
 
 class Tracker(Protocol):
@@ -176,7 +194,10 @@ class Tracker(Protocol):
 
 
 class Untaken:
-    """Large frames that ZeroMQ holds for one connection. It bounds their number only, and they may be of many MiB."""
+    """Large frames that ZeroMQ holds for one connection.
+
+    It bounds their number only, and they may be of many MiB.
+    """
 
     def __init__(self, limits: Limits) -> None:
         self._bytes_max = limits.untaken_bytes_max
@@ -195,7 +216,9 @@ class Untaken:
 
 @define(eq=False)
 class Seat:
-    """One admitted peer: its identity, and the routing id of the connection that may speak for it."""
+    """One admitted peer: its identity, and the routing id of the connection that may speak for
+    it.
+    """
 
     identity: str
     route: bytes
@@ -204,15 +227,19 @@ class Seat:
     near: Any = None
     """The short way to it (`near.Pipe`), if there is one."""
     nonce: str = ""
-    """Of its last greeting. With another one it has left the short way, whatever our end of that says."""
+    """Of its last greeting. With another one it has left the short way, whatever our end of that
+    says.
+    """
 
 
 class Seats:
-    """Who has greeted on which connection. A client's identity has one connection; servers are answered at their addresses, and
-    may have several.
+    """Who has greeted on which connection.
 
-    A peer chooses its routing id at random, once in its life, and tells it to nobody else. So a connection with a known
-    routing id is the same life of the same peer, reconnected.
+    A client's identity has one connection; servers are answered at their addresses, and may have
+    several.
+
+    A peer chooses its routing id at random, once in its life, and tells it to nobody else. So a
+    connection with a known routing id is the same life of the same peer, reconnected.
     """
 
     def __init__(self, limits: Limits, total: Total) -> None:
@@ -233,16 +260,23 @@ class Seats:
     def all(self) -> list[Seat]:
         return list(self._by_route.values())
 
-    def admit(self, identity: str, route: bytes, connected: Callable[[bytes], bool]) -> tuple[str, str]:
-        """Give `identity` to the connection `route`, or say why not: `(name of an error, detail)`, `("", "")` for yes.
+    def admit(
+        self, identity: str, route: bytes, connected: Callable[[bytes], bool]
+    ) -> tuple[str, str]:
+        """Give `identity` to the connection `route`, or say why not: `(name of an error, detail)`,
+        `("", "")` for yes.
 
-        `connected` tells whether a routing id still has a connection; a holder without one has left, and is replaced.
+        `connected` tells whether a routing id still has a connection; a holder without one has
+        left, and is replaced.
         """
         sitting = self._by_route.get(route)
         if sitting is not None:
             if sitting.identity == identity:
                 return "", ""
-            return "WrongSource", f"this connection belongs to {sitting.identity} and cannot send as {identity}"
+            return (
+                "WrongSource",
+                f"this connection belongs to {sitting.identity} and cannot send as {identity}",
+            )
         holder = self._by_identity.get(identity)
         if holder is not None:
             if connected(holder.route):
@@ -254,7 +288,9 @@ class Seats:
                     self.leave(seat)
             if len(self) >= self._limits.clients_max:
                 return "WireBusy", f"too many clients (clients_max is {self._limits.clients_max})"
-        seat = self._by_route[route] = Seat(identity, route, Outbox(self._limits, self._total), Untaken(self._limits))
+        seat = self._by_route[route] = Seat(
+            identity, route, Outbox(self._limits, self._total), Untaken(self._limits)
+        )
         if not is_endpoint(identity):
             self._by_identity[identity] = seat
         return "", ""
@@ -266,7 +302,7 @@ class Seats:
         return seat.outbox.clear()
 
 
-# ---- incoming ------------------------------------------------------------------------------------------------
+# ---- incoming
 
 
 @define(eq=False)
@@ -279,10 +315,12 @@ class _Partial:
 
 
 class Assembler:
-    """Messages of which the envelope has come and the payload is coming: at most one per connection, bounded in bytes and time.
+    """Messages of which the envelope has come and the payload is coming: at most one per
+    connection, bounded in bytes and time.
 
-    A connection delivers in order and without gaps while it lives, so a frame that is not the next one, or another envelope that
-    announces a payload, means that the connection was lost in between: what is there is dropped and counted.
+    A connection delivers in order and without gaps while it lives, so a frame that is not the next
+    one, or another envelope that announces a payload, means that the connection was lost in
+    between: what is there is dropped and counted.
     """
 
     def __init__(self, limits: Limits, counters: Counters) -> None:
@@ -292,23 +330,36 @@ class Assembler:
         self._bytes = 0
 
     def begin(self, connection: Hashable, source: str, envelope: Envelope, now_ms: int) -> None:
-        """Expect the payload of `envelope`. Raises `Oversize` when too much is incomplete already."""
+        """Expect the payload of `envelope`. Raises `Oversize` when too much is incomplete
+        already.
+        """
         self.drop(connection)
         payload_bytes = sum(map(sum, envelope.groups))
         if self._bytes + payload_bytes > self._limits.assembly_bytes_max:
-            raise Oversize(f"incomplete messages have reached assembly_bytes_max ({self._limits.assembly_bytes_max})")
+            raise Oversize(
+                "incomplete messages have reached assembly_bytes_max "
+                f"({self._limits.assembly_bytes_max})"
+            )
         self._bytes += payload_bytes
-        self._partials[connection] = _Partial(envelope, source, payload_bytes, now_ms + self._limits.assembly_ms)
+        self._partials[connection] = _Partial(
+            envelope, source, payload_bytes, now_ms + self._limits.assembly_ms
+        )
 
-    def add(self, connection: Hashable, index: int, number: int, frame: memoryview) -> tuple[str, Any] | None:
-        """Take a payload frame; `(source, message)` when it was the last. Raises `BadBytes` for a frame of a wrong size."""
+    def add(
+        self, connection: Hashable, index: int, number: int, frame: memoryview
+    ) -> tuple[str, Any] | None:
+        """Take a payload frame; `(source, message)` when it was the last.
+
+        Raises `BadBytes` for a frame of a wrong size.
+        """
         partial = self._partials.get(connection)
         if partial is None or (index, number) != (len(partial.frames) + 1, partial.envelope.number):
             self._counters.stray_parts += 1
             self.drop(connection)
             return None
         announced = sum(partial.envelope.groups[len(partial.frames)])
-        if frame.nbytes != announced:  # before it is kept: the limit on incomplete messages goes by what was announced
+        # Before it is kept: the limit on incomplete messages goes by what was announced.
+        if frame.nbytes != announced:
             self.drop(connection)
             raise BadBytes(f"expected a payload frame of {announced} bytes, got {frame.nbytes}")
         partial.frames.append(frame)
@@ -326,7 +377,9 @@ class Assembler:
 
     def sweep(self, now_ms: int) -> None:
         """Drop what has not been completed in time."""
-        for connection in [c for c, partial in self._partials.items() if partial.until_ms <= now_ms]:
+        for connection in [
+            c for c, partial in self._partials.items() if partial.until_ms <= now_ms
+        ]:
             self.drop(connection)
 
     def _forget(self, connection: Hashable) -> None:

@@ -1,4 +1,6 @@
-"""The event loop of a socket transport: wait, read what has arrived, and decode it into messages."""
+"""The event loop of a socket transport: wait, read what has arrived, and decode it into
+messages.
+"""
 
 from __future__ import annotations
 
@@ -6,9 +8,9 @@ from abc import abstractmethod
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from ..core.errors import PeerError
-from ..core.ids import Peer
-from .base import (
+from pinfold.core.errors import PeerError
+from pinfold.core.ids import Peer
+from pinfold.transport.base import (
     BadBytes,
     IdentityTaken,
     Limits,
@@ -16,12 +18,12 @@ from .base import (
     WrongStore,
     is_endpoint,
 )
-from .codec import open_envelope, open_parcel, wrong_version
-from .envelope import MAGIC, VERSION, Envelope
-from .near import Pipe
-from .polled import PolledBase, monotonic_ms
-from .queues import Assembler, unpack_part
-from .sockets import Dealer, Router, Selector
+from pinfold.transport.codec import open_envelope, open_parcel, wrong_version
+from pinfold.transport.direct import Pipe
+from pinfold.transport.envelope import MAGIC, VERSION, Envelope
+from pinfold.transport.polled import PolledBase, monotonic_ms
+from pinfold.transport.queues import Assembler, unpack_part
+from pinfold.transport.sockets import Dealer, Router, Selector
 
 _CHORE_MS: Final = 50
 _RETRY_MS: Final = 1
@@ -63,7 +65,9 @@ class Reactor(PolledBase):
         """Handle invalid input."""
 
     def poll(self, timeout_ms: int, fds: Sequence[int] = ()) -> list[tuple[Peer, Any]]:
-        """As `base.PolledWire.poll`. Raises `IdentityTaken` once that is certain, and `WireClosed`."""
+        """As `base.PolledWire.poll`. Raises `IdentityTaken` once that is certain, and
+        `WireClosed`.
+        """
         self._check()
         self._selector.watch(tuple(fds))
         self._now_ms = monotonic_ms()
@@ -75,7 +79,13 @@ class Reactor(PolledBase):
                 raise WireClosed("the transport was closed by another thread")
             if self._fatal is not None:
                 raise self._fatal
-            if self._inbox or self._news or self._woken or self.ready_fds or self._now_ms >= until_ms:
+            if (
+                self._inbox
+                or self._news
+                or self._woken
+                or self.ready_fds
+                or self._now_ms >= until_ms
+            ):
                 break
         self._news = self._woken = False
         inbox, self._inbox = self._inbox, []
@@ -83,12 +93,17 @@ class Reactor(PolledBase):
         return inbox
 
     def _turn(self, until_ms: int) -> None:
-        """One round: let go what was sent, wait for anything, handle what is ready, each for a bounded time, then the timers. In
-        this order: if this process has stood still, what its peers have said meanwhile is heard before they count as silent."""
+        """One round: let go what was sent, wait for anything, handle what is ready, each for a
+        bounded time, then the timers. In this order: if this process has stood still, what its
+        peers have said meanwhile is heard before they count as silent.
+        """
         retry = self._leave()
         wait_ms = 0
         if not (self._inbox or self._news or self._woken):
-            wait_ms = min(until_ms, self._chore_ms, self._now_ms + _RETRY_MS if retry else until_ms) - self._now_ms
+            wait_ms = (
+                min(until_ms, self._chore_ms, self._now_ms + _RETRY_MS if retry else until_ms)
+                - self._now_ms
+            )
         self.ready_fds = tuple(self._selector.turn(max(0, wait_ms)))
         self._now_ms = monotonic_ms()
         if self._now_ms >= self._chore_ms:
@@ -110,10 +125,14 @@ class Reactor(PolledBase):
             if self._now_ms > until_ms:
                 break
         if isinstance(ends, Pipe) and ends.waits():
-            self._selector.used(ends.fd)  # the kernel has nothing more to tell of what was read already
+            # The kernel has nothing more to tell of what was read already.
+            self._selector.used(ends.fd)
 
     def _take(self, connection: Connection, frames: list[memoryview]) -> None:
-        """One ZeroMQ message. An envelope that is refused does not take the others of its parcel with it."""
+        """One ZeroMQ message.
+
+        An envelope that is refused does not take the others of its parcel with it.
+        """
         self.counters.bytes_received += sum(map(len, frames))
         self._version = VERSION
         try:
@@ -141,8 +160,9 @@ class Reactor(PolledBase):
             raise wrong_version(self._version)
         if self.store_id and envelope.store not in ("", self.store_id):
             raise WrongStore(
-                f"the peer belongs to store {envelope.store}, expected {self.store_id}: check the address. If the directory has "
-                "lost its metadata, stop it and run `pinfold restore` with a backup or --from-nodes"
+                f"the peer belongs to store {envelope.store}, expected {self.store_id}: check the "
+                "address. If the directory has lost its metadata, stop it and run `pinfold "
+                "restore` with a backup or --from-nodes"
             )
         source = self._admit(connection, envelope)
         if source is None:

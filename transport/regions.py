@@ -1,7 +1,8 @@
 """Client memory that a node on the same host can read, so that storing from it takes one copy.
 
-A region is a memfd sealed against shrinking: reading a truncated mapping would kill the node. The node maps it read-only and
-verifies its own copy, so a client that changes the bytes meanwhile only fails its own write.
+A region is a memfd sealed against shrinking: reading a truncated mapping would kill the node. The
+node maps it read-only and verifies its own copy, so a client that changes the bytes meanwhile only
+fails its own write.
 """
 
 from __future__ import annotations
@@ -14,8 +15,8 @@ import weakref
 from itertools import count
 from typing import Any, Final
 
-from .base import BadBytes
-from .landing import address_of
+from pinfold.transport.base import BadBytes
+from pinfold.transport.buffers import address_of
 
 REGIONS_MAX: Final = 64
 """Regions per connection. Blocks in further ones go through the socket."""
@@ -35,16 +36,21 @@ _numbers = count(1)
 
 
 def shared_buffer(size_bytes: int) -> memoryview:
-    """Allocate zeroed, writable memory from which a node on this host stores blocks with one copy instead of two.
+    """Allocate zeroed, writable memory from which a node on this host stores blocks with one copy
+    instead of two.
 
-    Pass slices of it, or arrays and tensors made with `frombuffer`, to any put. Allocate a few large buffers and reuse them. The
-    node can read the whole buffer, and a forked child shares it. It is freed with its last view.
+    Pass slices of it, or arrays and tensors made with `frombuffer`, to any put. Allocate a few
+    large buffers and reuse them. The node can read the whole buffer, and a forked child shares it.
+    It is freed with its last view.
 
-    Raises ValueError unless `size_bytes` is positive, and OSError if the memory cannot be allocated.
+    Raises ValueError unless `size_bytes` is positive, and OSError if the memory cannot be
+    allocated.
     """
     if size_bytes < 1:
         raise ValueError(f"size_bytes must be positive, got {size_bytes}")
-    descriptor = int(ctypes.CDLL(None, use_errno=True).memfd_create(b"pinfold-client", _CLOEXEC_AND_SEALABLE))
+    descriptor = int(
+        ctypes.CDLL(None, use_errno=True).memfd_create(b"pinfold-client", _CLOEXEC_AND_SEALABLE)
+    )
     if descriptor < 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     try:
@@ -55,7 +61,11 @@ def shared_buffer(size_bytes: int) -> memoryview:
         os.close(descriptor)
         raise
     weakref.finalize(region, os.close, descriptor)
-    region.number, region.descriptor, region.address = next(_numbers), descriptor, address_of(region)
+    region.number, region.descriptor, region.address = (
+        next(_numbers),
+        descriptor,
+        address_of(region),
+    )
     LIVE[region.number] = region
     return memoryview(region)
 
@@ -71,9 +81,13 @@ def locate(block: Any) -> tuple[Region, int] | None:
 
 
 def map_region(descriptor: int, own: int) -> memoryview:
-    """Map a client's region read-only and close its descriptor. `own` is any memfd of this process. Raises `BadBytes`."""
+    """Map a client's region read-only and close its descriptor.
+
+    `own` is any memfd of this process. Raises `BadBytes`.
+    """
     try:
-        is_plain = os.fstat(descriptor).st_dev == os.fstat(own).st_dev  # reading a hole in huge pages can raise SIGBUS
+        # Reading a hole in huge pages can raise SIGBUS.
+        is_plain = os.fstat(descriptor).st_dev == os.fstat(own).st_dev
         if not (is_plain and fcntl.fcntl(descriptor, _GET_SEALS) & _SEAL_SHRINK):
             raise BadBytes("shared memory must be a memfd sealed against shrinking")
         return memoryview(mmap.mmap(descriptor, 0, mmap.MAP_SHARED, mmap.PROT_READ))

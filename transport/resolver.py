@@ -1,6 +1,7 @@
 """Resolves host names in background threads.
 
-libzmq would call getaddrinfo in its one I/O thread, so a slow lookup of one peer would stall the traffic to all of them.
+libzmq would call getaddrinfo in its one I/O thread, so a slow lookup of one peer would stall the
+traffic to all of them.
 """
 
 from __future__ import annotations
@@ -18,17 +19,25 @@ _NAMED: Final = re.compile(r"tcp://(?![\d.]+:)(\w[\w.-]*):(\d+)")
 
 
 class Resolver:
-    """Decides where connections go. The chaos kit replaces `Resolver.current` to route them through its relay."""
+    """Decides where connections go.
+
+    The chaos kit replaces `Resolver.current` to route them through its relay.
+    """
 
     current: Resolver
 
     def lookup_for(self, address: str) -> Callable[[], str] | None:
-        """A blocking function that returns the numeric form of `address` or raises OSError. None if it needs no lookup."""
+        """A blocking function that returns the numeric form of `address` or raises OSError.
+
+        None if it needs no lookup.
+        """
         named = _NAMED.fullmatch(address)
         if named is None:
             return None
         host, port = named.groups()
-        return lambda: f"tcp://{socket.getaddrinfo(host, None, socket.AF_INET, socket.SOCK_STREAM)[0][4][0]}:{port}"
+        return lambda: (
+            f"tcp://{socket.getaddrinfo(host, None, socket.AF_INET, socket.SOCK_STREAM)[0][4][0]}:{port}"
+        )
 
     def direct_sockets(self, address: str, name: str, port: str) -> tuple[str, str]:
         """Which to use of the Unix socket and the TCP port that the server at `address` offers."""
@@ -39,7 +48,10 @@ Resolver.current = Resolver()
 
 
 class Lookup:
-    """The repeated lookups of one server, at most one at a time. `address` is the last result: a failure does not erase it."""
+    """The repeated lookups of one server, at most one at a time.
+
+    `address` is the last result: a failure does not erase it.
+    """
 
     def __init__(self, resolve: Callable[[], str], notify: Callable[[], None]) -> None:
         self.address = ""

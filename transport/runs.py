@@ -1,7 +1,7 @@
 """A run of writes on a direct socket: one `WriteRun` envelope, then the raw bytes of its blocks.
 
-The bytes leave from the caller's buffers and arrive where the node wants them, normally in the reserved DRAM slots. Blocks in a
-shared region (`regions.py`) do not pass through the socket at all.
+The bytes leave from the caller's buffers and arrive where the node wants them, normally in the
+reserved DRAM slots. Blocks in a shared region (`regions.py`) do not pass through the socket at all.
 """
 
 from __future__ import annotations
@@ -12,26 +12,30 @@ from typing import Final
 
 from attrs import define
 
-from ..core.ids import Peer
-from ..core.requests import Payload, Write
-from .base import MIB, BadBytes, Limits, Oversize
-from .codec import Block
-from .envelope import RunItem, WriteRun
-from .near import Pipe
-from .regions import LIVE, REGIONS_MAX, Region, locate, map_region
+from pinfold.core.ids import Peer
+from pinfold.core.requests import Payload, Write
+from pinfold.transport.base import MIB, BadBytes, Limits, Oversize
+from pinfold.transport.codec import Block
+from pinfold.transport.direct import Pipe
+from pinfold.transport.envelope import RunItem, WriteRun
+from pinfold.transport.regions import LIVE, REGIONS_MAX, Region, locate, map_region
 
 RUN_WRITES_MAX: Final = 128
 HOLD_MS: Final = 50
-"""How long complete writes wait for the rest of their run. Delivered together, they share one report and one commit."""
+"""How long complete writes wait for the rest of their run. Delivered together, they share one
+report and one commit.
+"""
 
 _DISCARD: Final = memoryview(bytearray(MIB // 4))
 
 
 @define(eq=False)
 class Destination:
-    """Where the bytes of one write go. `views` are filled in order, and `data` becomes the write's payload.
+    """Where the bytes of one write go. `views` are filled in order, and `data` becomes the write's
+    payload.
 
-    `is_valid` is called before every socket read. Once it is false, the remaining bytes are discarded and the payload is empty.
+    `is_valid` is called before every socket read. Once it is false, the remaining bytes are
+    discarded and the payload is empty.
     """
 
     views: list[memoryview]
@@ -40,10 +44,14 @@ class Destination:
 
 
 Sink = Callable[[Peer, Write, Sequence[int], int], Destination | None]
-"""Chooses the destination from the sender, the write, its block sizes and the ms that the run has waited. None: not yet."""
+"""Chooses the destination from the sender, the write, its block sizes and the ms that the run has
+waited. None: not yet.
+"""
 
 
-def private_buffers(source: Peer, write: Write, sizes: Sequence[int], waited_ms: int) -> Destination:
+def private_buffers(
+    source: Peer, write: Write, sizes: Sequence[int], waited_ms: int
+) -> Destination:
     """The default sink."""
     views = [memoryview(bytearray(size)) for size in sizes]
     return Destination(views, tuple(views))
@@ -56,7 +64,8 @@ class RunSender:
         self.pipe = pipe
         self._regions: list[int] = []  # that the node has mapped
         self._attached: list[Region] = []  # keeps their descriptors open until they have left
-        self._behind: dict[str, int] = {}  # by token: the bytes of the last run that follow this write
+        # By token: the bytes of the last run that follow this write.
+        self._behind: dict[str, int] = {}
 
     def has_freed_regions(self) -> bool:
         if not self.pipe.is_full:
@@ -72,18 +81,33 @@ class RunSender:
             self.pipe.own()
             self._behind = {}
 
-    def send(self, writes: Sequence[tuple[Write, list[Block]]], encode: Callable[[WriteRun], bytes], *, share: bool) -> int:
-        """Start a run on an idle pipe, and return its size on the socket. Raises what `encode` raises; nothing is sent then."""
+    def send(
+        self,
+        writes: Sequence[tuple[Write, list[Block]]],
+        encode: Callable[[WriteRun], bytes],
+        *,
+        share: bool,
+    ) -> int:
+        """Start a run on an idle pipe, and return its size on the socket.
+
+        Raises what `encode` raises; nothing is sent then.
+        """
         regions = [number for number in self._regions if number in LIVE]
         items, stream, attached, ends, total = [], list[Block](), list[Region](), {}, 0
         for write, blocks in writes:
             sizes = tuple(map(len, blocks))
-            found = [place for block in blocks if (place := locate(block))] if share and LIVE else []
+            found = (
+                [place for block in blocks if (place := locate(block))] if share and LIVE else []
+            )
             new = {region.number: region for region, _ in found if region.number not in regions}
             if len(found) == len(blocks) and len(regions) + len(new) <= REGIONS_MAX:
                 regions += new
                 attached += new.values()
-                items.append(RunItem(write, sizes, tuple([(region.number, offset) for region, offset in found])))
+                items.append(
+                    RunItem(
+                        write, sizes, tuple([(region.number, offset) for region, offset in found])
+                    )
+                )
             else:
                 items.append(RunItem(write, sizes))
                 stream += blocks
@@ -118,15 +142,32 @@ class RunReceiver:
         if self.items:
             raise BadBytes("a run began before the previous one ended")
         if len(run.items) > RUN_WRITES_MAX or len(run.regions) > REGIONS_MAX:
-            raise Oversize(f"a run is limited to {RUN_WRITES_MAX} writes and {REGIONS_MAX} shared regions")
-        self._regions = {number: self._regions.get(number) or self._map_next() for number in run.regions}
+            raise Oversize(
+                f"a run is limited to {RUN_WRITES_MAX} writes and {REGIONS_MAX} shared regions"
+            )
+        self._regions = {
+            number: self._regions.get(number) or self._map_next() for number in run.regions
+        }
         for item in run.items:
-            if not item.sizes or min(item.sizes) < 0 or len(item.shared) not in (0, len(item.sizes)):
+            if (
+                not item.sizes
+                or min(item.sizes) < 0
+                or len(item.shared) not in (0, len(item.sizes))
+            ):
                 raise BadBytes("a write in a run has invalid block sizes")
-            if sum(item.sizes) > self._limits.frame_bytes_max or len(item.sizes) > self._limits.blocks_max:
-                raise Oversize(f"a write of {sum(item.sizes)} bytes in a run exceeds frame_bytes_max or blocks_max")
+            if (
+                sum(item.sizes) > self._limits.frame_bytes_max
+                or len(item.sizes) > self._limits.blocks_max
+            ):
+                raise Oversize(
+                    f"a write of {sum(item.sizes)} bytes in a run exceeds frame_bytes_max or "
+                    "blocks_max"
+                )
             for (number, offset), size in zip(item.shared, item.sizes, strict=False):
-                if number not in self._regions or not 0 <= offset <= len(self._regions[number]) - size:
+                if (
+                    number not in self._regions
+                    or not 0 <= offset <= len(self._regions[number]) - size
+                ):
                     raise BadBytes("a block lies outside the client's shared memory")
         self.items.extend(run.items)
         self.active_ms = self._delivered_ms = self._begun_ms = now_ms
@@ -148,17 +189,23 @@ class RunReceiver:
     def _receive(self, item: RunItem, sink: Sink, now_ms: int) -> bool:
         if item.shared:
             places = zip(item.shared, item.sizes, strict=True)
-            item.write.data = tuple([self._regions[number][at : at + size] for (number, at), size in places])
+            item.write.data = tuple(
+                [self._regions[number][at : at + size] for (number, at), size in places]
+            )
             return True
         to = self._destination
         if to is None:
-            to = self._destination = sink(self.source, item.write, item.sizes, now_ms - self._begun_ms)
+            to = self._destination = sink(
+                self.source, item.write, item.sizes, now_ms - self._begun_ms
+            )
             self.is_paused, self.active_ms = to is None, now_ms
             if to is None:
                 return False
         elif not to.is_valid():
             left = sum(map(len, to.views))
-            to = self._destination = Destination([_DISCARD[: left - at] for at in range(0, left, len(_DISCARD))], ())
+            to = self._destination = Destination(
+                [_DISCARD[: left - at] for at in range(0, left, len(_DISCARD))], ()
+            )
         if self.pipe.read_into(to.views):
             self.active_ms = now_ms
         if to.views:

@@ -1,28 +1,32 @@
-"""The transport of a server. It receives runs of writes, and gives its owner the means for flow control."""
+"""The transport of a server.
+
+It receives runs of writes, and gives its owner the means for flow control.
+"""
 
 from __future__ import annotations
 
 from functools import cached_property
 
-from ..core.errors import PeerError
-from ..core.ids import Peer
-from .base import (
-    BadBytes,
-)
-from .envelope import Envelope, WriteRun
-from .listener import Listener
-from .near import Pipe
-from .polled import monotonic_ms
-from .queues import Seat
-from .reactor import Connection
-from .runs import RunReceiver, Sink, private_buffers
+from pinfold.core.errors import PeerError
+from pinfold.core.ids import Peer
+from pinfold.transport.base import BadBytes
+from pinfold.transport.direct import Pipe
+from pinfold.transport.envelope import Envelope, WriteRun
+from pinfold.transport.listener import Listener
+from pinfold.transport.polled import monotonic_ms
+from pinfold.transport.queues import Seat
+from pinfold.transport.reactor import Connection
+from pinfold.transport.runs import RunReceiver, Sink, private_buffers
 
 STALL_MS = 2_000
 """How long a silent sender keeps its connection, and so its buffer, while others wait for one."""
 
 
 class ServerWire(Listener):
-    """A `Listener`, with the same arguments, that also accepts runs (`runs.py`). Their writes come out of `poll` one by one."""
+    """A `Listener`, with the same arguments, that also accepts runs (`runs.py`).
+
+    Their writes come out of `poll` one by one.
+    """
 
     sink: Sink | None = None
     reports_sending = False
@@ -40,18 +44,25 @@ class ServerWire(Listener):
     def _sending(self) -> dict[str, Seat]:
         return {}
 
-    # ---- flow control ---------------------------------------------------------------------------------------
+    # ---- flow control
 
     def unsent(self) -> dict[str, int]:
         """Bytes of responses that wait, by client."""
-        sizes = {name: seat.outbox.bytes + (seat.near.unsent if seat.near else 0) for name, seat in self._sending.items()}
+        sizes = {
+            name: seat.outbox.bytes + (seat.near.unsent if seat.near else 0)
+            for name, seat in self._sending.items()
+        }
         for name in [name for name, size in sizes.items() if not size]:
             del self._sending[name]
         return sizes
 
     def receiving(self) -> dict[Peer, str]:
         """The token of the write that each client is sending."""
-        return {each.source: each.items[0].write.token for each in self._receivers.values() if each.items}
+        return {
+            each.source: each.items[0].write.token
+            for each in self._receivers.values()
+            if each.items
+        }
 
     def shed(self, client: str) -> None:
         """Drop the responses that wait for a client listed by `unsent`."""
@@ -68,7 +79,7 @@ class ServerWire(Listener):
         if self.reports_sending and (seat.outbox.bytes < before or not before):
             self._news = True
 
-    # ---- runs -----------------------------------------------------------------------------------------------
+    # ---- runs
 
     def _admit(self, connection: Connection, envelope: Envelope) -> Peer | None:
         source = super()._admit(connection, envelope)
@@ -85,13 +96,18 @@ class ServerWire(Listener):
         except PeerError:
             self._leave_seat(seat, pipe)
             raise
-        self.counters.bytes_received += sum([sum(item.sizes) for item in envelope.message.items if not item.shared])
+        self.counters.bytes_received += sum(
+            [sum(item.sizes) for item in envelope.message.items if not item.shared]
+        )
         self._receive_run(seat, pipe)
         return None
 
     def _receive_run(self, seat: Seat, pipe: Pipe) -> None:
         receiver = self._receivers[pipe]
-        self._inbox += [(receiver.source, write) for write in receiver.receive(self.sink or private_buffers, monotonic_ms())]
+        self._inbox += [
+            (receiver.source, write)
+            for write in receiver.receive(self.sink or private_buffers, monotonic_ms())
+        ]
         pipe.is_raw = bool(receiver.items)
         if receiver.is_paused:
             self._paused[pipe] = seat
@@ -117,7 +133,9 @@ class ServerWire(Listener):
         for pipe, receiver in list(self._receivers.items()):
             if receiver.items:
                 self._selector.used(pipe.fd)  # delivers the complete writes of a stalled run
-                if now_ms - receiver.active_ms >= (STALL_MS if self._paused else self.limits.assembly_ms):
+                if now_ms - receiver.active_ms >= (
+                    STALL_MS if self._paused else self.limits.assembly_ms
+                ):
                     pipe.over = True
 
     def _end_near(self, pipe: Pipe) -> None:

@@ -1,15 +1,19 @@
-"""ZeroMQ, and nothing else: the sockets that the wires of `transport/zmq.py` use. The only module that imports the library.
+"""ZeroMQ, and nothing else: the sockets that the wires of `transport/zmq.py` use. The only module
+that imports the library.
 
-Why the sockets have these options. ROUTER_MANDATORY: else a ROUTER drops what it can't deliver and reports success. NOBLOCK
-everywhere: else a full pipe to a peer that then dies blocks for ever. LINGER at creation: else shutdown waits for a dead peer
-without limit. IMMEDIATE: nothing is queued for a connection that doesn't exist, and nothing stale reaches a restarted server.
-ROUTER_HANDOVER: a known route (a secret random number) is the same peer, reconnected, though its old connection may still look
-alive. `queues.Seats`, not ZeroMQ, decides which peer may speak for which identity.
+Why the sockets have these options. ROUTER_MANDATORY: else a ROUTER drops what it can't deliver and
+reports success. NOBLOCK everywhere: else a full pipe to a peer that then dies blocks for ever.
+LINGER at creation: else shutdown waits for a dead peer without limit. IMMEDIATE: nothing is queued
+for a connection that doesn't exist, and nothing stale reaches a restarted server. ROUTER_HANDOVER:
+a known route (a secret random number) is the same peer, reconnected, though its old connection may
+still look alive. `queues.Seats`, not ZeroMQ, decides which peer may speak for which identity.
 
-Two things of ZeroMQ end the whole process by an assertion, and are not used. Its heartbeats do when a connection breaks while the
-queue of received messages is full (libzmq 3937, 4364, 4767): `links` greets instead, and TCP_MAXRT finds machines that are gone.
-Messages of several frames do when their connection is made again between two frames: each of ours has one, after the route.
-A hostile peer can still bring the first about: it fills the queue, sends a PING of ZeroMQ's and resets the connection.
+Two things of ZeroMQ end the whole process by an assertion, and are not used. Its heartbeats do when
+a connection breaks while the queue of received messages is full (libzmq 3937, 4364, 4767): `links`
+greets instead, and TCP_MAXRT finds machines that are gone. Messages of several frames do when their
+connection is made again between two frames: each of ours has one, after the route. A hostile peer
+can still bring the first about: it fills the queue, sends a PING of ZeroMQ's and resets the
+connection.
 """
 
 from __future__ import annotations
@@ -28,10 +32,10 @@ import zmq
 from zmq.utils.monitor import recv_monitor_message
 from zmq.utils.z85 import decode as of_z85
 
-from ..core.errors import WorldError
-from .base import CannotBind, CannotConnect, Limits
-from .keys import KeyPair, key_of, raw_of, text_of, without_key
-from .queues import PART_BYTES, Shot, Untaken, owned
+from pinfold.core.errors import WorldError
+from pinfold.transport.base import CannotBind, CannotConnect, Limits
+from pinfold.transport.keys import KeyPair, key_of, raw_of, text_of, without_key
+from pinfold.transport.queues import PART_BYTES, Shot, Untaken, owned
 
 _Socket = zmq.Socket[bytes]
 
@@ -45,18 +49,22 @@ class NoRoute(Exception):
     """The connection for this route no longer exists. Internal to this package."""
 
 
-# ---- one context per process ---------------------------------------------------------------------------------
+# ---- one context per process
 
 
 class _Contexts:
-    """The context of this process, from its first wire to its last. Ending it waits for what lingers, which is bounded."""
+    """The context of this process, from its first wire to its last.
+
+    Ending it waits for what lingers, which is bounded.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._process = 0
         self._users = 0
         self._context: zmq.Context[_Socket] | None = None
-        self._inherited: list[object] = []  # of a parent process: never to be touched, not even by the garbage collector
+        # Of a parent process: never to be touched, not even by the garbage collector.
+        self._inherited: list[object] = []
 
     def acquire(self) -> zmq.Context[_Socket]:
         with self._lock:
@@ -76,13 +84,14 @@ class _Contexts:
             if last is not None:
                 self._context = None
         if last is not None:
-            last.term()  # waits for what lingers; a wire that is made meanwhile has a context of its own
+            # Waits for what lingers; a wire that is made meanwhile has a context of its own.
+            last.term()
 
 
 _contexts = _Contexts()
 
 
-# ---- keys ----------------------------------------------------------------------------------------------------
+# ---- keys
 
 
 def new_key() -> KeyPair:
@@ -98,7 +107,9 @@ MayCome = Callable[[str, str, int], bool | None]
 
 
 def _lock(socket: _Socket, key: KeyPair, server_key: str = "") -> None:
-    """Let nothing pass that is not encrypted: to the server with this key, or, without one, from whom the `Gate` lets in."""
+    """Let nothing pass that is not encrypted: to the server with this key, or, without one, from
+    whom the `Gate` lets in.
+    """
     socket.setsockopt(zmq.CURVE_PUBLICKEY, raw_of(key.public))
     socket.setsockopt(zmq.CURVE_SECRETKEY, raw_of(key.secret))
     if server_key:
@@ -106,14 +117,17 @@ def _lock(socket: _Socket, key: KeyPair, server_key: str = "") -> None:
     else:
         socket.setsockopt(zmq.CURVE_SERVER, 1)
         socket.setsockopt(zmq.ZAP_DOMAIN, _ZAP_DOMAIN)
-        socket.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)  # or everybody would come in while there is no gate
+        # Or everybody would come in while there is no gate.
+        socket.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)
 
 
 class Gate:
-    """ZeroMQ's question whether a key may come in, which it asks when a connection begins, and never again (ZAP 1.0, RFC 27).
+    """ZeroMQ's question whether a key may come in, which it asks when a connection begins, and
+    never again (ZAP 1.0, RFC 27).
 
-    There is one for each context, so a server with a key has a context of its own. `may_come` is asked in the wire's loop, with a
-    key, the address of who has it, and since when he has waited. None: that is not known yet, and the next `answer` asks again.
+    There is one for each context, so a server with a key has a context of its own. `may_come` is
+    asked in the wire's loop, with a key, the address of who has it, and since when he has waited.
+    None: that is not known yet, and the next `answer` asks again.
     """
 
     def __init__(self, contexts: _Contexts, may_come: MayCome) -> None:
@@ -124,10 +138,15 @@ class Gate:
         self.socket.bind("inproc://zeromq.zap.01")
 
     def answer(self, now_ms: int) -> None:
-        """Hear what is asked, and answer what can be. What is said of a key comes back with each message of its connection."""
+        """Hear what is asked, and answer what can be.
+
+        What is said of a key comes back with each message of its connection.
+        """
         while True:
             try:
-                route, _, version, number, _, address, _, mechanism, *keys = self.socket.recv_multipart(zmq.NOBLOCK)
+                route, _, version, number, _, address, _, mechanism, *keys = (
+                    self.socket.recv_multipart(zmq.NOBLOCK)
+                )
             except zmq.Again:
                 break
             key = text_of(keys[0]) if mechanism == b"CURVE" else ""
@@ -149,23 +168,34 @@ class Gate:
 def _configure(socket: _Socket, limits: Limits) -> None:
     """The options of every socket, before it binds or connects."""
     for option, value in (
-        (zmq.LINGER, limits.linger_ms), (zmq.SNDHWM, limits.socket_frames), (zmq.RCVHWM, limits.socket_frames),
-        (zmq.MAXMSGSIZE, limits.frame_bytes_max + PART_BYTES), (zmq.HANDSHAKE_IVL, limits.handshake_ms),
-        (zmq.TCP_MAXRT, limits.untaken_ms), (zmq.TCP_KEEPALIVE, 1), (zmq.TCP_KEEPALIVE_IDLE, 30),
-        (zmq.TCP_KEEPALIVE_INTVL, 10), (zmq.TCP_KEEPALIVE_CNT, 3),
-    ):  # fmt: skip
+        (zmq.LINGER, limits.linger_ms),
+        (zmq.SNDHWM, limits.socket_frames),
+        (zmq.RCVHWM, limits.socket_frames),
+        (zmq.MAXMSGSIZE, limits.frame_bytes_max + PART_BYTES),
+        (zmq.HANDSHAKE_IVL, limits.handshake_ms),
+        (zmq.TCP_MAXRT, limits.untaken_ms),
+        (zmq.TCP_KEEPALIVE, 1),
+        (zmq.TCP_KEEPALIVE_IDLE, 30),
+        (zmq.TCP_KEEPALIVE_INTVL, 10),
+        (zmq.TCP_KEEPALIVE_CNT, 3),
+    ):
         socket.setsockopt(option, value)
 
 
 def is_ipv6(endpoint: str) -> bool:
-    """As `tcp://[::1]:7400`. Names are looked up for IPv4: one that stands for both does not tell where its server listens."""
+    """As `tcp://[::1]:7400`.
+
+    Names are looked up for IPv4: one that stands for both does not tell where its server listens.
+    """
     return endpoint.startswith("tcp://[")
 
 
 class _Ends:
     """What both kinds of socket do."""
 
-    def __init__(self, kind: int, limits: Limits, failure: type[WorldError], contexts: _Contexts = _contexts) -> None:
+    def __init__(
+        self, kind: int, limits: Limits, failure: type[WorldError], contexts: _Contexts = _contexts
+    ) -> None:
         self._contexts = contexts
         try:
             self.socket: _Socket = contexts.acquire().socket(kind)
@@ -178,11 +208,15 @@ class _Ends:
         """Told of each message that is sent: a `Selector` must know."""
 
     def waits(self) -> bool:
-        """Whether there is another message: to ask costs a quarter of trying to read one in vain."""
+        """Whether there is another message: to ask costs a quarter of trying to read one in
+        vain.
+        """
         return bool(int(self.socket.getsockopt(zmq.EVENTS)) & zmq.POLLIN)
 
     def happenings(self) -> list[tuple[int, int]]:
-        """What connections have gone through since the last call, as ZeroMQ's events and their values."""
+        """What connections have gone through since the last call, as ZeroMQ's events and their
+        values.
+        """
         happened: list[tuple[int, int]] = []
         while self.monitor is not None:
             try:
@@ -193,7 +227,10 @@ class _Ends:
         return happened
 
     def _receive(self) -> list[zmq.Frame]:
-        """The frames of one ZeroMQ message, uncopied. Raises `zmq.Again` when there is none: never waits."""
+        """The frames of one ZeroMQ message, uncopied.
+
+        Raises `zmq.Again` when there is none: never waits.
+        """
         frame = self.socket.recv(zmq.NOBLOCK, copy=False)
         frames = [frame]
         while frame.more:
@@ -211,17 +248,24 @@ class _Ends:
         try:
             if route:
                 self.socket.send(route, zmq.NOBLOCK | zmq.SNDMORE)
-            tracker = self.socket.send(owned(shot), zmq.NOBLOCK, copy=not large, track=large and untaken is not None)
+            tracker = self.socket.send(
+                owned(shot), zmq.NOBLOCK, copy=not large, track=large and untaken is not None
+            )
         except zmq.Again:
-            return False  # only ever at the first frame: ZeroMQ has room for all of a message, or for none
+            # Only ever at the first frame: ZeroMQ has room for all of a message, or for none.
+            return False
         if tracker is not None and untaken is not None:
             untaken.add(tracker, len(shot))
         return True
 
     def close(self) -> None:
-        """Let what was sent leave for as long as it may linger; the last one to close waits for that."""
+        """Let what was sent leave for as long as it may linger; the last one to close waits for
+        that.
+        """
         if self.monitor is not None:
-            self.happenings()  # if events have filled their queue, ZeroMQ's thread waits for us, and the next call for it
+            # If events have filled their queue, ZeroMQ's thread waits for us, and the next call for
+            # it.
+            self.happenings()
             self.socket.disable_monitor()
             self.monitor.close(0)
         self.socket.close()
@@ -229,20 +273,42 @@ class _Ends:
 
 
 class Dealer(_Ends):
-    """One connection to one server, made and made again in the background. Raises `CannotConnect`."""
+    """One connection to one server, made and made again in the background. Raises
+    `CannotConnect`.
+    """
 
     _EVENTS: Final = (
-        zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED | zmq.EVENT_CLOSED | zmq.EVENT_CONNECT_RETRIED
-        | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAILED_AUTH
-    )  # fmt: skip
+        zmq.EVENT_HANDSHAKE_SUCCEEDED
+        | zmq.EVENT_DISCONNECTED
+        | zmq.EVENT_CLOSED
+        | zmq.EVENT_CONNECT_RETRIED
+        | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
+        | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
+        | zmq.EVENT_HANDSHAKE_FAILED_AUTH
+    )
 
     _REFUSED: Final[dict[int, str]] = {
-        zmq.EVENT_HANDSHAKE_FAILED_AUTH: "authentication failed: the server rejected the access key",
-        zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL: "handshake failed: not a pinfold server, or #KEY is missing or wrong",
+        zmq.EVENT_HANDSHAKE_FAILED_AUTH: (
+            "authentication failed: the server rejected the access key"
+        ),
+        zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL: (
+            "handshake failed: not a pinfold server, or #KEY is missing or wrong"
+        ),
     }
 
-    def __init__(self, endpoint: str, route: bytes, limits: Limits, key: KeyPair | None = None, *, later: bool = False) -> None:
-        """`key`: ours. Then the endpoint has the server's, and else it has none. `later`: wait for `connect_to`."""
+    def __init__(
+        self,
+        endpoint: str,
+        route: bytes,
+        limits: Limits,
+        key: KeyPair | None = None,
+        *,
+        later: bool = False,
+    ) -> None:
+        """`key`: ours.
+
+        Then the endpoint has the server's, and else it has none. `later`: wait for `connect_to`.
+        """
         super().__init__(zmq.DEALER, limits, CannotConnect)
         self.address = "" if later else without_key(endpoint)
         self.host = ""
@@ -269,7 +335,10 @@ class Dealer(_Ends):
             raise CannotConnect(f"can't connect to {endpoint}: {error}") from error
 
     def connect_anew(self) -> None:
-        """After a cut, TCP waits as long again as it took until it tries an old connection. A new one is tried each second."""
+        """After a cut, TCP waits as long again as it took until it tries an old connection.
+
+        A new one is tried each second.
+        """
         if self.address:
             self.connect_to(self.address)
 
@@ -294,8 +363,9 @@ class Dealer(_Ends):
         return [frame.buffer for frame in frames]
 
     def changes(self) -> list[bool]:
-        """What the connection has gone through since the last call: True for made (the ZeroMQ handshake included), False for
-        lost, refused or failed."""
+        """What the connection has gone through since the last call: True for made (the ZeroMQ
+        handshake included), False for lost, refused or failed.
+        """
         happened = self.happenings()
         for event, _ in happened:
             self.refused = self._REFUSED.get(event, self.refused)
@@ -309,7 +379,13 @@ class Router(_Ends):
     # Not EVENT_ACCEPT_FAILED: while no descriptor is left, ZeroMQ tells of it without a pause.
     _EVENTS: Final = zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED
 
-    def __init__(self, bind: str, limits: Limits, key: KeyPair | None = None, may_come: MayCome = lambda *_: False) -> None:
+    def __init__(
+        self,
+        bind: str,
+        limits: Limits,
+        key: KeyPair | None = None,
+        may_come: MayCome = lambda *_: False,
+    ) -> None:
         super().__init__(zmq.ROUTER, limits, CannotBind, _contexts if key is None else _Contexts())
         self.gate: Gate | None = None
         if key is not None:
@@ -317,7 +393,8 @@ class Router(_Ends):
             _lock(self.socket, key)
         self._lock_fd = -1
         self._last: zmq.Frame | None = None
-        self._strangers: dict[int, int] = {}  # connections on which nobody has greeted yet, and since when
+        # Connections on which nobody has greeted yet, and since when.
+        self._strangers: dict[int, int] = {}
         self._greeted: dict[int, bytes] = {}  # the others, and the route of each
         self.socket.setsockopt(zmq.ROUTER_MANDATORY, 1)
         self.socket.setsockopt(zmq.ROUTER_HANDOVER, 1)
@@ -333,7 +410,9 @@ class Router(_Ends):
         self.address: str = self.socket.getsockopt_string(zmq.LAST_ENDPOINT)
 
     def _lock_path(self, path: str) -> None:
-        """Without this lock ZeroMQ would remove the socket file of a server that still listens, and take its place."""
+        """Without this lock ZeroMQ would remove the socket file of a server that still listens, and
+        take its place.
+        """
         self._lock_fd = os.open(f"{path}.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             fcntl.flock(self._lock_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -369,7 +448,8 @@ class Router(_Ends):
 
     def greeted(self, route: bytes, now_ms: int) -> None:
         """Whoever has sent the last message is no stranger."""
-        self.accepted(now_ms)  # or the news of this connection, still unread, would make it one again
+        # Or the news of this connection, still unread, would make it one again.
+        self.accepted(now_ms)
         with suppress(zmq.ZMQError):  # the peer speaks an old protocol, or none
             fd = int(self._last.get(zmq.SRCFD)) if self._last else -1
             self._strangers.pop(fd, None)
@@ -384,12 +464,18 @@ class Router(_Ends):
         self._strangers |= {fd: 0 for fd, known in self._greeted.items() if known == route}
 
     def hang_up(self, before_ms: int) -> int:
-        """Close the connections that were accepted before then, and on which nobody has greeted; their number."""
+        """Close the connections that were accepted before then, and on which nobody has greeted;
+        their number.
+        """
         silent = [fd for fd, since_ms in self._strangers.items() if since_ms <= before_ms]
         for fd in silent:
             del self._strangers[fd]
-            with suppress(OSError), socket.fromfd(fd, socket.AF_INET, socket.SOCK_STREAM) as connection:
-                connection.getpeername()  # raises for what is no connection: ZeroMQ may have closed this one just now
+            with (
+                suppress(OSError),
+                socket.fromfd(fd, socket.AF_INET, socket.SOCK_STREAM) as connection,
+            ):
+                # Raises for what is no connection: ZeroMQ may have closed this one just now.
+                connection.getpeername()
                 connection.shutdown(socket.SHUT_RDWR)
         return len(silent)
 
@@ -414,15 +500,17 @@ class Router(_Ends):
 class Selector:
     """Waits for sockets and file descriptors, and calls the handler of what is ready.
 
-    ZeroMQ's own poll asks each of its sockets each time, which takes longer than a message. Here the kernel is asked. A socket of
-    ZeroMQ's has a descriptor that tells of changes only, so whoever was used since is asked itself before anybody waits.
+    ZeroMQ's own poll asks each of its sockets each time, which takes longer than a message. Here
+    the kernel is asked. A socket of ZeroMQ's has a descriptor that tells of changes only, so
+    whoever was used since is asked itself before anybody waits.
     """
 
     def __init__(self) -> None:
         self._epoll = select.epoll()
         self._handlers: dict[Any, Callable[[], None]] = {}
         self._sockets: dict[int, Any] = {}  # those of ZeroMQ, by the descriptor that tells of them
-        self._unsure: dict[Any, None] = {}  # those that were used since they were asked, and descriptors with more to take
+        # Those that were used since they were asked, and descriptors with more to take.
+        self._unsure: dict[Any, None] = {}
         self._roomy: set[Any] = set()
         self._paused: set[int] = set()
         self._watched: tuple[int, ...] = ()
@@ -468,7 +556,8 @@ class Selector:
             self._modify(fd)
 
     def _modify(self, fd: int) -> None:
-        reading = select.EPOLLET if fd in self._paused else select.EPOLLIN  # a hangup cannot be masked, so report it only once
+        # A hangup cannot be masked, so report it only once.
+        reading = select.EPOLLET if fd in self._paused else select.EPOLLIN
         self._epoll.modify(fd, reading | (select.EPOLLOUT if fd in self._roomy else 0))
 
     def forget(self, key: Any) -> None:

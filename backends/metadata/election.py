@@ -1,8 +1,9 @@
 """Leader election among the directories of one store in etcd.
 
-The leader rewrites c/leader several times per lease. A standby replaces it after watching it stay unchanged for a whole lease, on
-the standby's own clock and while etcd was responding. So an etcd outage deposes nobody. etcd's own leases are not used, because a
-member that stalls can revoke them early.
+The leader rewrites c/leader several times per lease. A standby replaces it after watching it stay
+unchanged for a whole lease, on the standby's own clock and while etcd was responding. So an etcd
+outage deposes nobody. etcd's own leases are not used, because a member that stalls can revoke them
+early.
 """
 
 from __future__ import annotations
@@ -11,8 +12,8 @@ import os
 import time
 from typing import Final
 
-from .etcd_client import Etcd, View
-from .etcd_journal import CONTROL, TERM
+from pinfold.backends.metadata.etcd_client import Etcd, View
+from pinfold.backends.metadata.etcd_journal import CONTROL, TERM
 
 LEADER: Final = b"c/leader"
 STANDBYS: Final = b"c/standby/"
@@ -41,7 +42,9 @@ class Election:
         self._proof = (0, 0.0)
 
     def vouches_for(self, term_revision: int) -> bool:
-        """Whether the lease was renewed in this term so recently that no standby can have taken over."""
+        """Whether the lease was renewed in this term so recently that no standby can have taken
+        over.
+        """
         revision, until_s = self._proof
         return revision == term_revision and clock_s() < until_s
 
@@ -53,16 +56,35 @@ class Election:
         now, leader = clock_s(), view[LEADER]
         seen = {key: (each.mod_revision, now) for key, each in view.items()}
         seen |= {key: first for key, first in before.items() if first[0] == view[key].mod_revision}
-        dead = [key for key in view if key.startswith(STANDBYS) and now - seen[key][1] > 2 * self._lease_s]
-        self.lags_ms = {key[len(STANDBYS) :].decode(): view.number(key) for key in view if key.startswith(STANDBYS)}
+        dead = [
+            key
+            for key in view
+            if key.startswith(STANDBYS) and now - seen[key][1] > 2 * self._lease_s
+        ]
+        self.lags_ms = {
+            key[len(STANDBYS) :].decode(): view.number(key)
+            for key in view
+            if key.startswith(STANDBYS)
+        }
         self.leading = candidate and leader.value == self._value
         is_vacant = LEADER not in view or now - seen[LEADER][1] >= view.number(LEADER) / 1_000
-        is_due, unchanged = now - self._written_s >= self._lease_s / RENEWALS, etcd.unchanged(LEADER, leader.mod_revision)
+        is_due, unchanged = (
+            now - self._written_s >= self._lease_s / RENEWALS,
+            etcd.unchanged(LEADER, leader.mod_revision),
+        )
         if candidate and (is_vacant or (self.leading and is_due)):
-            writes = [etcd.put(LEADER, self._value), *[etcd.delete(key) for key in {own, *dead[:16]}]]
-            self.leading = bool(etcd.txn([self.condition if self.leading else unchanged], writes, timeout_s))
+            writes = [
+                etcd.put(LEADER, self._value),
+                *[etcd.delete(key) for key in {own, *dead[:16]}],
+            ]
+            self.leading = bool(
+                etcd.txn([self.condition if self.leading else unchanged], writes, timeout_s)
+            )
             self._written_s = now
-            self._proof = (view[TERM].mod_revision, now + self._lease_s / 2 if self.leading else 0.0)
+            self._proof = (
+                view[TERM].mod_revision,
+                now + self._lease_s / 2 if self.leading else 0.0,
+            )
         elif leader.value == self._value and not candidate:
             self._proof = (0, 0.0)
             etcd.txn([unchanged], [etcd.delete(LEADER)], timeout_s)
@@ -76,7 +98,11 @@ def is_in_use(etcd: Etcd, lease_s: float) -> bool:
     """Whether any directory is running on the store. May watch it for one lease."""
 
     def signs(view: View) -> dict[bytes, int]:
-        return {key: each.mod_revision for key, each in view.items() if key.startswith((LEADER, STANDBYS))}
+        return {
+            key: each.mod_revision
+            for key, each in view.items()
+            if key.startswith((LEADER, STANDBYS))
+        }
 
     first = etcd.view(CONTROL)
     until = clock_s() + max(lease_s, first.number(LEADER) / 1_000)

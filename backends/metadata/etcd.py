@@ -4,8 +4,9 @@
         store.fence(store.term + 1)
         records = store.load()
 
-A commit is one transaction, conditional on the revisions of the term and of the previous commit. That fences a deposed writer,
-and makes it safe to repeat a request that timed out. Safety never depends on the election or on a clock.
+A commit is one transaction, conditional on the revisions of the term and of the previous commit.
+That fences a deposed writer, and makes it safe to repeat a request that timed out. Safety never
+depends on the election or on a clock.
 """
 
 from __future__ import annotations
@@ -19,9 +20,7 @@ from contextlib import suppress
 from threading import Event, Thread
 from typing import Any, Final
 
-from ...core.driver import Outcome
-from ...core.effects import Write
-from ..base import (
+from pinfold.backends.base import (
     STORE_FORMAT,
     MetadataStore,
     ScanInterrupted,
@@ -38,12 +37,14 @@ from ..base import (
     StoreUnreachable,
     StoreVersion,
 )
-from . import etcd_journal as journal
-from .election import Election
-from .etcd_client import Etcd, Operation, View, end_of
-from .etcd_journal import CONTROL, FOLD_BYTES, FOLDED, HEAD, ID, TERM
-from .records import RecordCodec
-from .shapes import Schema
+from pinfold.backends.metadata import etcd_journal as journal
+from pinfold.backends.metadata.election import Election
+from pinfold.backends.metadata.etcd_client import Etcd, Operation, View, end_of
+from pinfold.backends.metadata.etcd_journal import CONTROL, FOLD_BYTES, FOLDED, HEAD, ID, TERM
+from pinfold.backends.metadata.records import RecordCodec
+from pinfold.backends.metadata.validation import Schema
+from pinfold.core.driver import Outcome
+from pinfold.core.effects import Write
 
 BACKPRESSURE_S: Final = 0.25
 """The longest that a commit waits for folding that has fallen behind."""
@@ -55,20 +56,36 @@ def _stamped(number: int) -> bytes:
 
 
 def _identity_bytes(identity: StoreIdentity, cluster_id: int) -> bytes:
-    return json.dumps([STORE_FORMAT, identity.store_id, identity.shard, identity.owner, cluster_id]).encode()
+    return json.dumps(
+        [STORE_FORMAT, identity.store_id, identity.shard, identity.owner, cluster_id]
+    ).encode()
 
 
 class EtcdStore(MetadataStore):
-    """The arguments are those of `LmdbStore`. The caller closes `etcd`. With an `election`, only its winner can claim a term.
-    History older than `history_s` is compacted, in all of etcd. `tell` receives the errors of background work."""
+    """The arguments are those of `LmdbStore`.
+
+    The caller closes `etcd`. With an `election`, only its winner can claim a term. History older
+    than `history_s` is compacted, in all of etcd. `tell` receives the errors of background work.
+    """
 
     shared = True
 
     def __init__(
-        self, etcd: Etcd, schema: Schema, *, owner: str | None = None, shard: int | None = None, create: bool = True,
-        store_id: str = "", check: bool = True, copied: bool = False, versions: int | Mapping[str, int] = 1,
-        election: Election | None = None, history_s: float = 120, tell: Callable[[str], object] = str,
-    ) -> None:  # fmt: skip
+        self,
+        etcd: Etcd,
+        schema: Schema,
+        *,
+        owner: str | None = None,
+        shard: int | None = None,
+        create: bool = True,
+        store_id: str = "",
+        check: bool = True,
+        copied: bool = False,
+        versions: int | Mapping[str, int] = 1,
+        election: Election | None = None,
+        history_s: float = 120,
+        tell: Callable[[str], object] = str,
+    ) -> None:
         self.etcd = etcd
         self._codec = RecordCodec(schema, check=check, versions=versions)
         self._election, self._history_s, self._tell = election, history_s, tell
@@ -80,12 +97,18 @@ class EtcdStore(MetadataStore):
         self._compactor = Thread(target=self._compact, name="pinfold-compact", daemon=True)
         view = etcd.view(CONTROL)
         if create and ID not in view and TERM not in view:
-            fresh = _identity_bytes(StoreIdentity(store_id or os.urandom(16).hex(), shard or 0, owner or ""), etcd.cluster_id)
+            fresh = _identity_bytes(
+                StoreIdentity(store_id or os.urandom(16).hex(), shard or 0, owner or ""),
+                etcd.cluster_id,
+            )
             etcd.txn([etcd.unchanged(TERM, 0)], [etcd.put(ID, fresh), etcd.put(TERM, b"0")])
             view = etcd.view(CONTROL)
         found = self._identity = self._identify(view, copied)
         if owner not in (None, found.owner) or shard not in (None, found.shard):
-            raise StoreForeign(f"the store {etcd.name} belongs to {found.owner!r}, shard {found.shard}; use another etcd.prefix")
+            raise StoreForeign(
+                f"the store {etcd.name} belongs to {found.owner!r}, shard {found.shard}; use "
+                "another etcd.prefix"
+            )
         self._id_revision = view[ID].mod_revision
         self._term_revision = 0 if view.number(TERM) else view[TERM].mod_revision
         self._head, self._head_revision = view.number(HEAD), view[HEAD].mod_revision
@@ -97,14 +120,22 @@ class EtcdStore(MetadataStore):
         try:
             version, store_id, shard, owner, cluster_id = json.loads(view[ID].value)[:5]
         except (ValueError, TypeError, KeyError):
-            raise StoreDamaged(f"the store {name} is incomplete: repeat the interrupted move or restore") from None
+            raise StoreDamaged(
+                f"the store {name} is incomplete: repeat the interrupted move or restore"
+            ) from None
         if version != STORE_FORMAT:
-            raise StoreVersion(f"the store {name} has format {version}, and this release reads format {STORE_FORMAT}")
+            raise StoreVersion(
+                f"the store {name} has format {version}, and this release reads format "
+                f"{STORE_FORMAT}"
+            )
         if cluster_id != self.etcd.cluster_id and not copied:
-            raise StoreCopied(f"the store {name} is a copy and may be out of date; run `pinfold restore` before using it")
+            raise StoreCopied(
+                f"the store {name} is a copy and may be out of date; run `pinfold restore` before "
+                "using it"
+            )
         return StoreIdentity(store_id, shard, owner, version, "etcd")
 
-    # ---- the contract ----------------------------------------------------------------------------------------
+    # ---- the contract
 
     @property
     def identity(self) -> StoreIdentity:
@@ -113,7 +144,11 @@ class EtcdStore(MetadataStore):
     @property
     def term(self) -> int:
         self._check()
-        if self._term and self._election is not None and self._election.vouches_for(self._term_revision):
+        if (
+            self._term
+            and self._election is not None
+            and self._election.vouches_for(self._term_revision)
+        ):
             return self._term
         return self._view().number(TERM)
 
@@ -125,14 +160,22 @@ class EtcdStore(MetadataStore):
         self._check()
         codec, etcd = self._codec, self.etcd
         last = {codec.encode_key(table, key): (table, record) for table, key, record in writes}
-        changes = [(key, None if each is None else codec.encode_value(key, table, each)) for key, (table, each) in last.items()]
+        changes = [
+            (key, None if each is None else codec.encode_value(key, table, each))
+            for key, (table, each) in last.items()
+        ]
         if not changes:
             return Outcome.DONE
         parts = journal.parts(self._head + 1, changes)
         for count, (key, value) in enumerate(parts, 1):
-            guard = [etcd.unchanged(TERM, self._term_revision), etcd.unchanged(HEAD, self._head_revision)]
+            guard = [
+                etcd.unchanged(TERM, self._term_revision),
+                etcd.unchanged(HEAD, self._head_revision),
+            ]
             try:
-                self._head_revision = self._swap(guard, HEAD, self._head + (count == len(parts)), etcd.put(key, value))
+                self._head_revision = self._swap(
+                    guard, HEAD, self._head + (count == len(parts)), etcd.put(key, value)
+                )
             except StoreFenced:
                 raise
             except StoreError as error:
@@ -152,7 +195,10 @@ class EtcdStore(MetadataStore):
         if 0 < term == self._term == stored:
             return
         if term <= stored:
-            raise StoreFenced(f"term {term} is not later than term {stored}, which has claimed the store {etcd.name}")
+            raise StoreFenced(
+                f"term {term} is not later than term {stored}, which has claimed the store "
+                f"{etcd.name}"
+            )
         elected = [] if self._election is None else [self._election.condition]
         revision = self._swap([etcd.unchanged(TERM, view[TERM].mod_revision), *elected], TERM, term)
         view = self._view()  # the previous term could commit until now
@@ -173,10 +219,13 @@ class EtcdStore(MetadataStore):
         self._closed.set()
         self._replica = None
 
-    # ---- beside the contract ---------------------------------------------------------------------------------
+    # ---- beside the contract
 
     def follow(self) -> None:
-        """Update a standby's in-memory replica. After ScanInterrupted the next call reads all records again."""
+        """Update a standby's in-memory replica.
+
+        After ScanInterrupted the next call reads all records again.
+        """
         view, codec, replica = self._view(), self._codec, self._replica
         if replica is None:
             replica = {table: {} for table in self.tables}
@@ -186,9 +235,13 @@ class EtcdStore(MetadataStore):
             view = self._view()
         try:
             for changes in journal.commits(self.etcd, view, self._applied):
-                for table, key in [codec.shapes.unkey(key) for key, value in changes if value is None]:
+                for table, key in [
+                    codec.shapes.unkey(key) for key, value in changes if value is None
+                ]:
                     replica[table].pop(key, None)
-                for table, key, record in codec.decode([(key, value) for key, value in changes if value is not None]):
+                for table, key, record in codec.decode(
+                    [(key, value) for key, value in changes if value is not None]
+                ):
                     replica[table][key] = record
                 self._applied += 1
         except ScanInterrupted:
@@ -199,7 +252,7 @@ class EtcdStore(MetadataStore):
         """Mark the store as an outdated copy, on which no directory starts."""
         self.etcd.txn([], [self.etcd.put(ID, _identity_bytes(self._identity, 0))])
 
-    # ---- inside ----------------------------------------------------------------------------------------------
+    # ---- inside
 
     def _check(self) -> None:
         if self._closed.is_set():
@@ -215,8 +268,11 @@ class EtcdStore(MetadataStore):
         return view
 
     def _swap(self, guard: list[Operation], key: bytes, number: int, *more: Operation) -> int:
-        """Set `key` under a guard that this write invalidates, and return the revision. A refusal is checked against the key: an
-        earlier attempt may have succeeded, and etcd may apply the request that exceeds its quota."""
+        """Set `key` under a guard that this write invalidates, and return the revision.
+
+        A refusal is checked against the key: an earlier attempt may have succeeded, and etcd may
+        apply the request that exceeds its quota.
+        """
         etcd, value, unanswered = self.etcd, _stamped(number), self.etcd.unanswered
         self._uncertain, why_full = True, ""
         try:
@@ -232,20 +288,29 @@ class EtcdStore(MetadataStore):
             found = etcd.view(CONTROL)[key]
             if found.value == value:
                 revision = found.mod_revision
-            elif etcd.unchanged(key, found.mod_revision) not in guard and (etcd.unanswered > unanswered or why_full):
-                raise StoreUncertain("another directory took over during a commit, whose outcome is unknown")
+            elif etcd.unchanged(key, found.mod_revision) not in guard and (
+                etcd.unanswered > unanswered or why_full
+            ):
+                raise StoreUncertain(
+                    "another directory took over during a commit, whose outcome is unknown"
+                )
         self._uncertain = False
         if revision:
             return revision
         if why_full:
             raise StoreFull(why_full)
-        raise StoreFenced(f"another directory has claimed the store {etcd.name}, superseding term {self._term}")
+        raise StoreFenced(
+            f"another directory has claimed the store {etcd.name}, superseding term {self._term}"
+        )
 
     def _fold_if_due(self) -> None:
         if self._folder is not None and self._unfolded > 2 * FOLD_BYTES:
             self._folder.join(BACKPRESSURE_S)
         if self._unfolded > FOLD_BYTES and (self._folder is None or not self._folder.is_alive()):
-            self._unfolded, self._folder = 0, Thread(target=self._fold, name="pinfold-fold", daemon=True)
+            self._unfolded, self._folder = (
+                0,
+                Thread(target=self._fold, name="pinfold-fold", daemon=True),
+            )
             self._folder.start()
 
     def _fold(self) -> None:
@@ -268,11 +333,18 @@ class EtcdStore(MetadataStore):
 
 
 def replace(etcd: Etcd, source: MetadataStore, codec: RecordCodec) -> None:
-    """Make the store in etcd a copy of `source`, with its identity and term. It cannot be opened until it is complete."""
+    """Make the store in etcd a copy of `source`, with its identity and term.
+
+    It cannot be opened until it is complete.
+    """
     view, term = etcd.view(CONTROL), _stamped(source.term)
-    wipe = [etcd.delete(prefix, end_of(prefix)) for prefix in (ID, HEAD, FOLDED, b"j/", b"r/", b"x/")]
+    wipe = [
+        etcd.delete(prefix, end_of(prefix)) for prefix in (ID, HEAD, FOLDED, b"j/", b"r/", b"x/")
+    ]
     etcd.txn([etcd.unchanged(TERM, view[TERM].mod_revision)], [*wipe, etcd.put(TERM, term)])
     guard = [etcd.equals(TERM, term), etcd.unchanged(ID, 0)]
     keyed = ((codec.encode_key(table, key), table, record) for table, key, record in source.scan())
-    journal.write_records(etcd, guard, ((key, codec.encode_value(key, table, record)) for key, table, record in keyed))
+    journal.write_records(
+        etcd, guard, ((key, codec.encode_value(key, table, record)) for key, table, record in keyed)
+    )
     etcd.txn(guard, [etcd.put(ID, _identity_bytes(source.identity, etcd.cluster_id))])

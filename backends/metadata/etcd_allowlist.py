@@ -1,6 +1,8 @@
-"""The allowlist that directories share through etcd, so that a revoked key stays revoked after a failover.
+"""The allowlist that directories share through etcd, so that a revoked key stays revoked after a
+failover.
 
-The first directory's file seeds it. After that only *edits* of a directory's file are applied, so a stale file has no effect.
+The first directory's file seeds it. After that only *edits* of a directory's file are applied, so a
+stale file has no effect.
 """
 
 from __future__ import annotations
@@ -10,7 +12,7 @@ from collections.abc import Callable, Mapping
 from threading import RLock
 from typing import Final
 
-from .etcd_client import Etcd
+from pinfold.backends.metadata.etcd_client import Etcd
 
 ALLOWED: Final = b"k/allowed"
 Roles = dict[str, str]
@@ -36,7 +38,10 @@ class SharedAllowlist:
         etcd = self._etcd
         with self._lock:
             while (wanted := change(self.read())) != self.roles:
-                etcd.txn([etcd.unchanged(ALLOWED, self.revision)], [etcd.put(ALLOWED, json.dumps(wanted).encode())])
+                etcd.txn(
+                    [etcd.unchanged(ALLOWED, self.revision)],
+                    [etcd.put(ALLOWED, json.dumps(wanted).encode())],
+                )
 
     def merge_file(self, directory: str, file: Roles) -> None:
         """Apply what has changed in the file of `directory` since it was last merged."""
@@ -47,8 +52,16 @@ class SharedAllowlist:
             if not self.revision:
                 return file
             base = json.loads(stored.value) if stored.value else file
-            kept = {public: role for public, role in roles.items() if public in file or public not in base}
-            return kept | {public: role for public, role in file.items() if base.get(public) != role}
+            kept = {
+                public: role
+                for public, role in roles.items()
+                if public in file or public not in base
+            }
+            return kept | {
+                public: role for public, role in file.items() if base.get(public) != role
+            }
 
         self.update(change)
-        etcd.txn([etcd.unchanged(key, stored.mod_revision)], [etcd.put(key, json.dumps(file).encode())])
+        etcd.txn(
+            [etcd.unchanged(key, stored.mod_revision)], [etcd.put(key, json.dumps(file).encode())]
+        )

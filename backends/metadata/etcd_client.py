@@ -1,7 +1,9 @@
-"""A small synchronous client of etcd's v3 API, confined to one key prefix. The only module that imports gRPC.
+"""A small synchronous client of etcd's v3 API, confined to one key prefix. The only module that
+imports gRPC.
 
-Each member has its own channel, and a failed request moves on to the next: a shared channel would stay with one that hangs.
-Requests are retried, so every transaction must be safe to apply twice. Thread-safe.
+Each member has its own channel, and a failed request moves on to the next: a shared channel would
+stay with one that hangs. Requests are retried, so every transaction must be safe to apply twice.
+Thread-safe.
 """
 
 from __future__ import annotations
@@ -12,13 +14,23 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from ..base import ScanInterrupted, StoreCopied, StoreDenied, StoreError, StoreFull, StoreLibraryMissing, StoreUnreachable
+from pinfold.backends.base import (
+    ScanInterrupted,
+    StoreCopied,
+    StoreDenied,
+    StoreError,
+    StoreFull,
+    StoreLibraryMissing,
+    StoreUnreachable,
+)
 
 try:
     import grpc
     from google.protobuf import descriptor_pb2, message_factory
 except ImportError:
-    raise StoreLibraryMissing("etcd support needs grpcio and protobuf: pip install 'pinfold[etcd]'") from None
+    raise StoreLibraryMissing(
+        "etcd support needs grpcio and protobuf: pip install 'pinfold[etcd]'"
+    ) from None
 
 REQUEST_S: Final = 1.0
 PATIENCE_S: Final = 8.0
@@ -31,12 +43,16 @@ SPLIT_KEYS: Final = 50_000
 Message = Any
 Operation = dict[str, Any]
 
-# The fields in use, with the numbers of etcd's rpc.proto. Generated code would tie users to one protobuf version.
+# The fields in use, with the numbers of etcd's rpc.proto. Generated code would tie users to one
+# protobuf version.
 _SCHEMA: Final = {
     "Header": "1 uint64 cluster_id, 3 int64 revision",
     "KeyValue": "1 bytes key, 3 int64 mod_revision, 5 bytes value",
     "Put": "1 bytes key, 2 bytes value",
-    "Range": "1 bytes key, 2 bytes range_end, 3 int64 limit, 4 int64 revision, 8 bool keys_only, 10 int64 min_mod_revision",
+    "Range": (
+        "1 bytes key, 2 bytes range_end, 3 int64 limit, 4 int64 revision, 8 bool keys_only, 10 "
+        "int64 min_mod_revision"
+    ),
     "RangeReply": "1 Header header, 2 *KeyValue kvs, 3 bool more, 4 int64 count",
     "Compare": "2 int32 target, 3 bytes key, 6 int64 mod_revision, 7 bytes value",
     "Operation": "2 Put put, 3 Range delete",
@@ -49,7 +65,13 @@ _SCHEMA: Final = {
     "Authenticate": "1 string name, 2 string password",
     "AuthenticateReply": "2 string token",
 }
-_SERVICES: Final = {"Range": "KV", "Txn": "KV", "Compact": "KV", "Status": "Maintenance", "Authenticate": "Auth"}
+_SERVICES: Final = {
+    "Range": "KV",
+    "Txn": "KV",
+    "Compact": "KV",
+    "Status": "Maintenance",
+    "Authenticate": "Auth",
+}
 _OPTIONS: Final = (
     ("grpc.max_receive_message_length", -1),
     ("grpc.initial_reconnect_backoff_ms", 100),
@@ -66,8 +88,17 @@ def _message_classes() -> dict[str, Any]:
     for name, fields in _SCHEMA.items():
         message = file.message_type.add(name=name)
         for number, repeated, kind, label in re.findall(r"(\d+) (\*?)(\w+) (\w+)", fields):
-            typed = {"type": "TYPE_MESSAGE", "type_name": kind} if kind in _SCHEMA else {"type": f"TYPE_{kind.upper()}"}
-            message.field.add(name=label, number=int(number), label="LABEL_REPEATED" if repeated else "LABEL_OPTIONAL", **typed)
+            typed = (
+                {"type": "TYPE_MESSAGE", "type_name": kind}
+                if kind in _SCHEMA
+                else {"type": f"TYPE_{kind.upper()}"}
+            )
+            message.field.add(
+                name=label,
+                number=int(number),
+                label="LABEL_REPEATED" if repeated else "LABEL_OPTIONAL",
+                **typed,
+            )
     return message_factory.GetMessages([file])
 
 
@@ -88,27 +119,47 @@ def _read(file: str) -> bytes | None:
 
 
 class Etcd:
-    """`endpoints` are `http://HOST:PORT` or `https://HOST:PORT`. Without a scheme, TLS is on if a certificate file is given."""
+    """`endpoints` are `http://HOST:PORT` or `https://HOST:PORT`.
+
+    Without a scheme, TLS is on if a certificate file is given.
+    """
 
     def __init__(
-        self, endpoints: Sequence[str], prefix: str, *, ca_file: str = "", cert_file: str = "", key_file: str = "",
-        user: str = "", password_file: str = "", patience_s: float = PATIENCE_S,
-    ) -> None:  # fmt: skip
+        self,
+        endpoints: Sequence[str],
+        prefix: str,
+        *,
+        ca_file: str = "",
+        cert_file: str = "",
+        key_file: str = "",
+        user: str = "",
+        password_file: str = "",
+        patience_s: float = PATIENCE_S,
+    ) -> None:
         self.name = f"{prefix} in etcd at {','.join(endpoints)}"
         self.patience_s = patience_s
         self.cluster_id = self.unanswered = 0
         self._prefix = prefix.encode() + b"/"
-        self._login = {"name": user, "password": (_read(password_file) or b"").decode("utf-8-sig", "replace").rstrip("\r\n")}
+        self._login = {
+            "name": user,
+            "password": (_read(password_file) or b"").decode("utf-8-sig", "replace").rstrip("\r\n"),
+        }
         self._token = ""
         self._member = self._revision = 0
         tls = grpc.ssl_channel_credentials(_read(ca_file), _read(key_file), _read(cert_file))
         self._channels = [
-            grpc.secure_channel(target, tls, _OPTIONS) if scheme == "https" or ca_file or cert_file
+            grpc.secure_channel(target, tls, _OPTIONS)
+            if scheme == "https" or ca_file or cert_file
             else grpc.insecure_channel(target, _OPTIONS)
-            for scheme, _, target in (each.lower().rstrip("/").rpartition("://") for each in endpoints)
-        ]  # fmt: skip
+            for scheme, _, target in (
+                each.lower().rstrip("/").rpartition("://") for each in endpoints
+            )
+        ]
         self._stubs: dict[str, list[Any]] = {
-            method: [channel.unary_unary(f"/etcdserverpb.{service}/{method}") for channel in self._channels]
+            method: [
+                channel.unary_unary(f"/etcdserverpb.{service}/{method}")
+                for channel in self._channels
+            ]
             for method, service in _SERVICES.items()
         }
 
@@ -116,7 +167,7 @@ class Etcd:
         for channel in self._channels:
             channel.close()
 
-    # ---- requests --------------------------------------------------------------------------------------------
+    # ---- requests
 
     def attempt(self, method: str, timeout_s: float, **fields: Any) -> Message:
         """Send one request to one member. After StoreUnreachable it may still take effect."""
@@ -125,19 +176,33 @@ class Etcd:
         member, token = self._member, self._token
         try:
             request = _CLASSES[method](**fields).SerializeToString()
-            reply = self._stubs[method][member](request, timeout=timeout_s, metadata=(("token", token),) if token else None)
+            reply = self._stubs[method][member](
+                request, timeout=timeout_s, metadata=(("token", token),) if token else None
+            )
         except grpc.RpcError as error:
             code, detail = error.code().name, error.details() or ""
         else:
             return _CLASSES[f"{method}Reply"].FromString(reply)
         if "space exceeded" in detail:
-            raise StoreFull("etcd has reached its quota: run `etcdctl defrag` on each member, then `etcdctl alarm disarm`")
+            raise StoreFull(
+                "etcd has reached its quota: run `etcdctl defrag` on each member, then `etcdctl "
+                "alarm disarm`"
+            )
         if code == "OUT_OF_RANGE":
             raise ScanInterrupted(f"etcd no longer has the revision being read: {detail}")
-        if token and (code == "UNAUTHENTICATED" or "revision of auth store" in detail or "user name is empty" in detail):
+        if token and (
+            code == "UNAUTHENTICATED"
+            or "revision of auth store" in detail
+            or "user name is empty" in detail
+        ):
             self._token = ""
-        elif code == "PERMISSION_DENIED" or re.search("etcdserver: (authentication|user name|permission)", detail):
-            raise StoreDenied(f"access to {self.name} was denied ({detail}): check etcd.user, its password and its role")
+        elif code == "PERMISSION_DENIED" or re.search(
+            "etcdserver: (authentication|user name|permission)", detail
+        ):
+            raise StoreDenied(
+                f"access to {self.name} was denied ({detail}): check etcd.user, its password and "
+                "its role"
+            )
         elif code == "INVALID_ARGUMENT":
             raise StoreError(f"etcd rejected a request: {detail}")
         else:
@@ -146,7 +211,10 @@ class Etcd:
         raise StoreUnreachable(f"cannot reach {self.name}: {detail}")
 
     def call(self, method: str, timeout_s: float = REQUEST_S, **fields: Any) -> Message:
-        """Like `attempt`, with retries. An error after an unanswered attempt is StoreUnreachable too, for a transaction."""
+        """Like `attempt`, with retries.
+
+        An error after an unanswered attempt is StoreUnreachable too, for a transaction.
+        """
         until, retried = time.monotonic() + self.patience_s, False
         while True:
             begun = time.monotonic()
@@ -162,11 +230,18 @@ class Etcd:
             retried, timeout_s = True, timeout_s + (time.monotonic() - begun) / 4
             time.sleep(0.05)
 
-    # ---- writing ---------------------------------------------------------------------------------------------
+    # ---- writing
 
-    def txn(self, conditions: Sequence[Operation], operations: Sequence[Operation], once_s: float = 0) -> int:
-        """Return the transaction's revision, or 0 if a condition failed. `once_s`: make one attempt with this timeout."""
-        reply = (self.attempt if once_s else self.call)("Txn", once_s or REQUEST_S, compare=conditions, success=operations)
+    def txn(
+        self, conditions: Sequence[Operation], operations: Sequence[Operation], once_s: float = 0
+    ) -> int:
+        """Return the transaction's revision, or 0 if a condition failed.
+
+        `once_s`: make one attempt with this timeout.
+        """
+        reply = (self.attempt if once_s else self.call)(
+            "Txn", once_s or REQUEST_S, compare=conditions, success=operations
+        )
         return int(reply.header.revision) if reply.succeeded else 0
 
     def unchanged(self, key: bytes, revision: int) -> Operation:
@@ -182,7 +257,7 @@ class Etcd:
     def delete(self, key: bytes, end: bytes = b"") -> Operation:
         return {"delete": {"key": self._prefix + key, "range_end": end and self._prefix + end}}
 
-    # ---- reading ---------------------------------------------------------------------------------------------
+    # ---- reading
 
     def view(self, prefix: bytes, once_s: float = 0, **options: int) -> View:
         """Read a few keys in one linearizable request."""
@@ -190,17 +265,30 @@ class Etcd:
         send = self.attempt if once_s else self.call
         reply = send("Range", once_s or REQUEST_S, key=start, range_end=end_of(start), **options)
         if reply.header.revision < seen:
-            raise StoreCopied(f"{self.name} was rolled back; stop all directories and run `pinfold restore`")
+            raise StoreCopied(
+                f"{self.name} was rolled back; stop all directories and run `pinfold restore`"
+            )
         self.cluster_id, self._revision = reply.header.cluster_id, reply.header.revision
         view = View({each.key[len(self._prefix) :]: each for each in reply.kvs})
         view.revision = options.get("revision") or reply.header.revision
         return view
 
-    def rows(self, prefix: bytes, revision: int, start: bytes = b"", limit: int = 4) -> Iterator[tuple[bytes, bytes]]:
-        """Keys with `prefix` from `start` on, with their values at `revision`, in order and in pages."""
+    def rows(
+        self, prefix: bytes, revision: int, start: bytes = b"", limit: int = 4
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """Keys with `prefix` from `start` on, with their values at `revision`, in order and in
+        pages.
+        """
         own, start = self._prefix, max(prefix, start)
         while True:
-            page = self.call("Range", 3.0, key=own + start, range_end=end_of(own + prefix), limit=limit, revision=revision)
+            page = self.call(
+                "Range",
+                3.0,
+                key=own + start,
+                range_end=end_of(own + prefix),
+                limit=limit,
+                revision=revision,
+            )
             for each in page.kvs:
                 yield each.key[len(own) :], each.value
             if not page.more:

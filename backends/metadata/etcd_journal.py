@@ -1,4 +1,5 @@
-"""The layout of a metadata store in etcd: a journal of commits, folded into one key per record in the background.
+"""The layout of a metadata store in etcd: a journal of commits, folded into one key per record in
+the background.
 
     c/id        the store's identity, and the ID of the etcd cluster that it was written to
     c/term      the highest claimed term. Every write is conditional on it
@@ -7,7 +8,8 @@
     j/N,PART    commit N. A large commit has several parts, and counts once c/head names it
     r/KEY       a record. An empty value stands for a large record in x/HASH,PART
 
-The journal keeps a commit atomic beyond etcd's limits of 128 operations and 1.5 MiB per transaction.
+The journal keeps a commit atomic beyond etcd's limits of 128 operations and 1.5 MiB per
+transaction.
 """
 
 from __future__ import annotations
@@ -18,10 +20,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from hashlib import sha256
 from typing import Final
 
-from ...packing import Packer
-from ..base import StoreDamaged, StoreFenced
-from .etcd_client import Etcd, Operation, View, end_of
-from .records import seal, unseal
+from pinfold.backends.base import StoreDamaged, StoreFenced
+from pinfold.backends.metadata.etcd_client import Etcd, Operation, View, end_of
+from pinfold.backends.metadata.records import seal, unseal
+from pinfold.packing import Packer
 
 CONTROL: Final = b"c/"
 ID: Final = b"c/id"
@@ -49,35 +51,55 @@ def _large(key: bytes) -> bytes:
 def parts(number: int, changes: Iterable[Change]) -> list[tuple[bytes, bytes]]:
     """The keys and values of a commit. A value's first byte says whether it is the last."""
     pieces = _pieces(seal(b"%d" % number, _CHANGES.encode(tuple(changes))))
-    return [(_PART.pack(b"j/", number, n), bytes([n == len(pieces)]) + piece) for n, piece in enumerate(pieces, 1)]
+    return [
+        (_PART.pack(b"j/", number, n), bytes([n == len(pieces)]) + piece)
+        for n, piece in enumerate(pieces, 1)
+    ]
 
 
 def commits(etcd: Etcd, view: View, after: int) -> Iterator[tuple[Change, ...]]:
-    """The commits from number `after + 1` to the view's head. Folded ones are read from etcd's history."""
+    """The commits from number `after + 1` to the view's head.
+
+    Folded ones are read from etcd's history.
+    """
     views = [view]
     while views[-1].number(FOLDED) > after:
         views.append(etcd.view(CONTROL, revision=views[-1][FOLDED].mod_revision - 1))
     for each in reversed(views):
         head, pieces = each.number(HEAD), []
-        for key, value in etcd.rows(b"j/", each.revision, _PART.pack(b"j/", after + 1, 0), 16) if after < head else ():
-            if _PART.unpack(key)[1] == after + 1 <= head:  # an interrupted commit may have left other parts
+        for key, value in (
+            etcd.rows(b"j/", each.revision, _PART.pack(b"j/", after + 1, 0), 16)
+            if after < head
+            else ()
+        ):
+            # An interrupted commit may have left other parts.
+            if _PART.unpack(key)[1] == after + 1 <= head:
                 pieces.append(value[1:])
                 if value[:1] == b"\1" and (body := unseal(b"%d" % (after + 1), b"".join(pieces))):
                     after, pieces = after + 1, []
                     yield _CHANGES.decode(body)
         if after < head:
-            raise StoreDamaged(f"the store {etcd.name} is damaged: commit {after + 1} is missing or corrupt")
+            raise StoreDamaged(
+                f"the store {etcd.name} is damaged: commit {after + 1} is missing or corrupt"
+            )
 
 
 def records(etcd: Etcd, view: View) -> Iterator[tuple[bytes, bytes]]:
     """All encoded records at the view's revision, in key order."""
-    recent = {key: value for changes in commits(etcd, view, view.number(FOLDED)) for key, value in changes}
+    recent = {
+        key: value for changes in commits(etcd, view, view.number(FOLDED)) for key, value in changes
+    }
     folded = (
-        (key[2:], value or b"".join(piece for _, piece in etcd.rows(_large(key[2:]), view.revision)))
+        (
+            key[2:],
+            value or b"".join(piece for _, piece in etcd.rows(_large(key[2:]), view.revision)),
+        )
         for key, value in etcd.rows(b"r/", view.revision)
         if key[2:] not in recent
     )
-    return heapq.merge(folded, sorted((key, value) for key, value in recent.items() if value is not None))
+    return heapq.merge(
+        folded, sorted((key, value) for key, value in recent.items() if value is not None)
+    )
 
 
 def write_records(etcd: Etcd, guard: Sequence[Operation], changes: Iterable[Change]) -> None:
@@ -96,7 +118,11 @@ def write_records(etcd: Etcd, guard: Sequence[Operation], changes: Iterable[Chan
             send([etcd.put(_large(key) + bytes([n]), piece)])
         if large and _large(key) in large:
             batch.append(etcd.delete(_large(key) + bytes([len(pieces)]), end_of(_large(key))))
-        batch.append(etcd.delete(b"r/" + key) if value is None else etcd.put(b"r/" + key, b"" if pieces else value))
+        batch.append(
+            etcd.delete(b"r/" + key)
+            if value is None
+            else etcd.put(b"r/" + key, b"" if pieces else value)
+        )
         size += len(key) + len(value or b"")
         if len(batch) >= TXN_OPERATIONS or size >= PART_BYTES:
             send(batch)
@@ -105,10 +131,16 @@ def write_records(etcd: Etcd, guard: Sequence[Operation], changes: Iterable[Chan
 
 
 def fold(etcd: Etcd, term_revision: int) -> bool:
-    """Move the oldest commits into r/, and return whether more are left. A delayed request cannot overwrite a newer record,
-    because each is conditional on c/folded, which every attempt rewrites first."""
+    """Move the oldest commits into r/, and return whether more are left.
+
+    A delayed request cannot overwrite a newer record, because each is conditional on c/folded,
+    which every attempt rewrites first.
+    """
     view, in_term = etcd.view(CONTROL), etcd.unchanged(TERM, term_revision)
-    begun = etcd.txn([in_term, etcd.unchanged(FOLDED, view[FOLDED].mod_revision)], [etcd.put(FOLDED, view[FOLDED].value)])
+    begun = etcd.txn(
+        [in_term, etcd.unchanged(FOLDED, view[FOLDED].mod_revision)],
+        [etcd.put(FOLDED, view[FOLDED].value)],
+    )
     if not begun:
         return False
     number, size, guard = view.number(FOLDED), 0, [in_term, etcd.unchanged(FOLDED, begun)]
@@ -119,5 +151,8 @@ def fold(etcd: Etcd, term_revision: int) -> bool:
         if size >= 4 * FOLD_BYTES:
             break
     write_records(etcd, guard, latest.items())
-    etcd.txn(guard, [etcd.delete(b"j/", _PART.pack(b"j/", number + 1, 0)), etcd.put(FOLDED, b"%d" % number)])
+    etcd.txn(
+        guard,
+        [etcd.delete(b"j/", _PART.pack(b"j/", number + 1, 0)), etcd.put(FOLDED, b"%d" % number)],
+    )
     return number < view.number(HEAD)

@@ -1,12 +1,14 @@
-"""The store on one machine's disk: LMDB, one transaction for each commit, synced before it is answered.
+"""The store on one machine's disk: LMDB, one transaction for each commit, synced before it is
+answered.
 
     with LmdbStore("state/directory-0", RECORD_TYPES, owner="directory/0") as store:
         records = store.load()
         store.fence(term)
         store.commit(writes)
 
-Three modules: this one is the contract; `lmdb_place` is the folder and the lock of its one writer; `lmdb_database` is the file.
-All tables lie in LMDB's main database, apart by the prefix of their keys. Keys with a leading zero byte are the store's own.
+Three modules: this one is the contract; `lmdb_place` is the folder and the lock of its one writer;
+`lmdb_database` is the file. All tables lie in LMDB's main database, apart by the prefix of their
+keys. Keys with a leading zero byte are the store's own.
 """
 
 from __future__ import annotations
@@ -20,9 +22,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Any, Final
 
-from ...core.driver import Outcome
-from ...core.effects import Write
-from ..base import (
+from pinfold.backends.base import (
     LOAD_TRIES,
     MetadataStore,
     ScanInterrupted,
@@ -34,13 +34,25 @@ from ..base import (
     StoreFull,
     StoreIdentity,
 )
-from ..locks import WriterLock
-from .lmdb_database import Batch, Database, Overtaken, inspect, peek
-from .lmdb_journal import Journal, records
-from .lmdb_pages import LMDB_FORMAT
-from .lmdb_place import DATA_NAME, expect, from_os_error, identity_bytes, is_locked, lock, prepare, read_identity, sync_folder
-from .records import Migration, RecordCodec, seal, unseal
-from .shapes import Schema
+from pinfold.backends.locks import WriterLock
+from pinfold.backends.metadata.lmdb_database import Batch, Database, Overtaken, inspect, peek
+from pinfold.backends.metadata.lmdb_folder import (
+    DATA_NAME,
+    expect,
+    from_os_error,
+    identity_bytes,
+    is_locked,
+    lock,
+    prepare,
+    read_identity,
+    sync_folder,
+)
+from pinfold.backends.metadata.lmdb_journal import Journal, records
+from pinfold.backends.metadata.lmdb_pages import LMDB_FORMAT
+from pinfold.backends.metadata.records import Migration, RecordCodec, seal, unseal
+from pinfold.backends.metadata.validation import Schema
+from pinfold.core.driver import Outcome
+from pinfold.core.effects import Write
 
 MAP_BYTES: Final = 256 * 1024 * 1024
 """The map of a new store: address space, not memory and not disk."""
@@ -52,21 +64,26 @@ TERM_KEY: Final = b"\0term"
 OPENS_KEY: Final = b"\0opens"
 VERSIONS_KEY: Final = b"\0versions"
 FILE_KEY: Final = b"\0file"
-"""The number of the file in its file system: a copy of the store has another one, and a backup has none."""
+"""The number of the file in its file system: a copy of the store has another one, and a backup has
+none.
+"""
 
 _handles: weakref.WeakSet[LmdbStore] = weakref.WeakSet()
 
 
 class LmdbStore(MetadataStore):
-    """`owner`, `shard`: whose store it must be, and for whom a new one is made; None does not care. `create`: make one where
-    there is none. `readonly`: look at a store, also while its writer works, without writing or locking anything. `map_bytes`,
-    `map_bytes_max`: see the constants. `check`: as for `Shapes`. `verify`: walk through the whole file first (about 2 us a
-    record); without it a damaged file may end the process. `versions`, `migrations`: as for `RecordCodec`. `copied`: go on
-    from a copy of a store; the caller sees to it that nobody has gone on from the same state (`Directory.restore`).
-    `journal`: append large commits to a journal (`lmdb_journal.py`), which writes far fewer pages.
+    """`owner`, `shard`: whose store it must be, and for whom a new one is made; None does not care.
+    `create`: make one where there is none. `readonly`: look at a store, also while its writer
+    works, without writing or locking anything. `map_bytes`, `map_bytes_max`: see the constants.
+    `check`: as for `Shapes`. `verify`: walk through the whole file first (about 2 us a record);
+    without it a damaged file may end the process. `versions`, `migrations`: as for `RecordCodec`.
+    `copied`: go on from a copy of a store; the caller sees to it that nobody has gone on from the
+    same state (`Directory.restore`). `journal`: append large commits to a journal
+    (`lmdb_journal.py`), which writes far fewer pages.
 
-    Raises StoreMissing, StoreForeign, StoreCopied, StoreVersion, StoreDenied, StoreBusy, StoreFull, StoreDamaged. None of them
-    has changed what was there, and none waits for longer than LOCK_TRIES pauses.
+    Raises StoreMissing, StoreForeign, StoreCopied, StoreVersion, StoreDenied, StoreBusy, StoreFull,
+    StoreDamaged. None of them has changed what was there, and none waits for longer than LOCK_TRIES
+    pauses.
     """
 
     def __init__(
@@ -101,9 +118,16 @@ class LmdbStore(MetadataStore):
             found = self._look(verify=verify) if has_data else None
             if found is not None:
                 expect(found, self._path, owner=owner, shard=shard)
-            fresh = StoreIdentity(store_id or os.urandom(16).hex(), shard or 0, owner or "", medium=f"lmdb {LMDB_FORMAT}")
+            fresh = StoreIdentity(
+                store_id or os.urandom(16).hex(),
+                shard or 0,
+                owner or "",
+                medium=f"lmdb {LMDB_FORMAT}",
+            )
             self._identity = found or fresh
-            self._database = Database(self._path, map_bytes=map_bytes, map_bytes_max=map_bytes_max, readonly=readonly)
+            self._database = Database(
+                self._path, map_bytes=map_bytes, map_bytes_max=map_bytes_max, readonly=readonly
+            )
         except BaseException:
             if self._lock is not None:
                 self._lock.forget()
@@ -111,13 +135,16 @@ class LmdbStore(MetadataStore):
         try:
             if not readonly:
                 self._begin(new=found is None, copied=copied)
-            _ = self.term  # a store whose term cannot be read is refused now, not at its first commit
+            # A store whose term cannot be read is refused now, not at its first commit.
+            _ = self.term
         except BaseException:
             self.close()
             raise
 
     def _look(self, *, verify: bool) -> StoreIdentity | None:
-        """The identity of the store whose data are there, read with nothing written; None if its creation was cut short."""
+        """The identity of the store whose data are there, read with nothing written; None if its
+        creation was cut short.
+        """
         readonly = self._lock is None
         alive = readonly and is_locked(self._path)
         if not alive:  # pages change under one who takes no part in LMDB's locking
@@ -132,23 +159,32 @@ class LmdbStore(MetadataStore):
             return read_identity(unseal(IDENTITY_KEY, value), self._path)
         if entries == 0 and self._lock is not None and not self._lock.made:
             return None  # nothing but our lock file says whose it was to be
-        raise StoreForeign(f"{self._path} holds an LMDB database that is not a pinfold store; use another folder")
+        raise StoreForeign(
+            f"{self._path} holds an LMDB database that is not a pinfold store; use another folder"
+        )
 
     def _begin(self, *, new: bool, copied: bool) -> None:
-        """Make one durable commit at each opening. An earlier writer may not have known whether its last commit was durable;
-        after this one, all that is seen now is durable, before anybody acts on it. On a full disk an existing store opens for
-        reading, and `fence` makes this commit."""
+        """Make one durable commit at each opening.
+
+        An earlier writer may not have known whether its last commit was durable; after this one,
+        all that is seen now is durable, before anybody acts on it. On a full disk an existing store
+        opens for reading, and `fence` makes this commit.
+        """
         file = self._file()
         if self.is_copy and not copied:
             what = f"the store in {self._path} is a copy and may be out of date"
             raise StoreCopied(f"{what}; run `pinfold restore` before using it")
         opens = unseal(OPENS_KEY, self._database.get(OPENS_KEY) or b"") or b"0"
-        batch: dict[bytes, bytes | None] = {OPENS_KEY: seal(OPENS_KEY, b"%d" % (int(opens) + 1)), FILE_KEY: seal(FILE_KEY, file)}
+        batch: dict[bytes, bytes | None] = {
+            OPENS_KEY: seal(OPENS_KEY, b"%d" % (int(opens) + 1)),
+            FILE_KEY: seal(FILE_KEY, file),
+        }
         if new:
             batch[IDENTITY_KEY] = seal(IDENTITY_KEY, identity_bytes(self._identity))
             batch[TERM_KEY] = _sealed_term(0)
         stamp = seal(VERSIONS_KEY, self._codec.stamp)
-        if self._database.get(VERSIONS_KEY) != stamp:  # one transaction: a crash leaves every record old or every record new
+        # One transaction: a crash leaves every record old or every record new.
+        if self._database.get(VERSIONS_KEY) != stamp:
             batch[VERSIONS_KEY] = stamp
             batch = dict(Journal(self._database).folding(batch))
             batch.update(self._codec.migrated(self._rows()))
@@ -163,7 +199,7 @@ class LmdbStore(MetadataStore):
     def _file(self) -> bytes:
         return b"%d" % (self._path / DATA_NAME).stat().st_ino
 
-    # ---- the contract ----------------------------------------------------------------------------------------
+    # ---- the contract
 
     @property
     def identity(self) -> StoreIdentity:
@@ -186,9 +222,13 @@ class LmdbStore(MetadataStore):
         if not batch:
             return Outcome.DONE
         outcome = Outcome.NOT_DONE
-        for transaction in self._journal.transactions(batch) if self._journals else [self._journal.folding(batch)]:
+        for transaction in (
+            self._journal.transactions(batch) if self._journals else [self._journal.folding(batch)]
+        ):
             try:
-                outcome, self.failure = self._database.write(transaction, (TERM_KEY, _sealed_term(self._term)))
+                outcome, self.failure = self._database.write(
+                    transaction, (TERM_KEY, _sealed_term(self._term))
+                )
             except Overtaken:
                 theirs = f"term {self.term} has claimed the store in {self._path}"
                 raise StoreFenced(f"{theirs}; this handle has term {self._term}") from None
@@ -211,11 +251,16 @@ class LmdbStore(MetadataStore):
         stored = self.term
         if 0 < term == self._term == stored:
             return
-        refusal = StoreFenced(f"term {term} is not later than term {stored}, which has claimed the store in {self._path}")
+        refusal = StoreFenced(
+            f"term {term} is not later than term {stored}, which has claimed the store in "
+            f"{self._path}"
+        )
         if term <= stored:
             raise refusal
         try:
-            outcome, self.failure = self._database.write({TERM_KEY: _sealed_term(term)}, (TERM_KEY, _sealed_term(stored)))
+            outcome, self.failure = self._database.write(
+                {TERM_KEY: _sealed_term(term)}, (TERM_KEY, _sealed_term(stored))
+            )
         except Overtaken:
             raise refusal from None
         if outcome is not Outcome.DONE:
@@ -229,17 +274,21 @@ class LmdbStore(MetadataStore):
             self._lock.let_go()
             self._lock = None
 
-    # ---- beside the contract ---------------------------------------------------------------------------------
+    # ---- beside the contract
 
     @property
     def is_copy(self) -> bool:
-        """Whether somebody has put the file there, so that others may know more than it does (StoreCopied)."""
+        """Whether somebody has put the file there, so that others may know more than it does
+        (StoreCopied).
+        """
         return unseal(FILE_KEY, self._database.get(FILE_KEY) or b"") not in (None, self._file())
 
     def backup(self, path: str | os.PathLike[str]) -> None:
-        """A consistent copy as a new store in the folder `path`, with the same identity and term, while commits go on. Every
-        checksum is verified on the way. It is made beside `path` and renamed when it is durable, so that half a backup is
-        never found there. Raises StoreForeign if `path` exists, StoreFull, StoreDamaged."""
+        """A consistent copy as a new store in the folder `path`, with the same identity and term,
+        while commits go on. Every checksum is verified on the way. It is made beside `path` and
+        renamed when it is durable, so that half a backup is never found there. Raises StoreForeign
+        if `path` exists, StoreFull, StoreDamaged.
+        """
         self._database.check()
         target = Path(os.path.realpath(path))
         if target.exists():
@@ -259,14 +308,17 @@ class LmdbStore(MetadataStore):
         target.parent.mkdir(parents=True, exist_ok=True)
         partial = Path(tempfile.mkdtemp(prefix=f".{target.name}.", dir=target.parent))
         try:
-            marked = {FILE_KEY: seal(FILE_KEY, b"backup")}  # `cp` over the original would keep its inode
-            self._database.copy_to(partial, lambda key, value: unseal(key, value) is not None, marked)
+            # `cp` over the original would keep its inode.
+            marked = {FILE_KEY: seal(FILE_KEY, b"backup")}
+            self._database.copy_to(
+                partial, lambda key, value: unseal(key, value) is not None, marked
+            )
             partial.rename(target)
             sync_folder(target.parent)
         finally:
             shutil.rmtree(partial, ignore_errors=True)
 
-    # ---- inside ----------------------------------------------------------------------------------------------
+    # ---- inside
 
     def _rows(self) -> Iterator[tuple[bytes, bytes]]:
         return records(chain.from_iterable(self._database.batches()))
@@ -274,8 +326,13 @@ class LmdbStore(MetadataStore):
     def _encode(self, writes: Sequence[Write]) -> Batch:
         """The last write of each key."""
         codec = self._codec
-        last: dict[bytes, tuple[str, Any]] = {codec.encode_key(table, key): (table, record) for table, key, record in writes}
-        return {key: None if record is None else codec.encode_value(key, table, record) for key, (table, record) in last.items()}
+        last: dict[bytes, tuple[str, Any]] = {
+            codec.encode_key(table, key): (table, record) for table, key, record in writes
+        }
+        return {
+            key: None if record is None else codec.encode_value(key, table, record)
+            for key, (table, record) in last.items()
+        }
 
 
 def _sealed_term(term: int) -> bytes:

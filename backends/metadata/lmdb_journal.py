@@ -1,8 +1,9 @@
 """A journal inside the LMDB file, which turns scattered writes into appends.
 
-LMDB rewrites a page for every changed record, and group IDs are hashes. So a large commit is stored as one journal entry instead,
-in an ordinary synced transaction. A later transaction folds all entries into their tables, by which time most records have been
-overwritten several times. Readers overlay the journal of their snapshot on its tables.
+LMDB rewrites a page for every changed record, and group IDs are hashes. So a large commit is stored
+as one journal entry instead, in an ordinary synced transaction. A later transaction folds all
+entries into their tables, by which time most records have been overwritten several times. Readers
+overlay the journal of their snapshot on its tables.
 """
 
 from __future__ import annotations
@@ -12,9 +13,9 @@ from heapq import merge
 from itertools import chain
 from typing import Final
 
-from ..base import StoreDamaged
-from .lmdb_database import Batch, Database
-from .records import Packer, seal, unseal
+from pinfold.backends.base import StoreDamaged
+from pinfold.backends.metadata.lmdb_database import Batch, Database
+from pinfold.backends.metadata.records import Packer, seal, unseal
 
 PREFIX: Final = b"\0journal"
 WRITES_MIN: Final = 8
@@ -34,7 +35,9 @@ def _key(number: int) -> bytes:
 def _read(number: int, value: bytes) -> Batch:
     body = unseal(_key(number), value)
     if body is None:
-        raise StoreDamaged(f"entry {number} of the metadata journal is damaged or missing: checksum mismatch")
+        raise StoreDamaged(
+            f"entry {number} of the metadata journal is damaged or missing: checksum mismatch"
+        )
     return dict(_entries.decode(body))
 
 
@@ -48,7 +51,10 @@ class Journal:
             self._add(_read(self._count, value), value)
 
     def transactions(self, batch: Batch) -> Iterator[Batch]:
-        """Ways to commit `batch`, the cheapest first. On a full disk the second may fit where the first does not."""
+        """Ways to commit `batch`, the cheapest first.
+
+        On a full disk the second may fit where the first does not.
+        """
         size = sum([len(key) + len(value or b"") for key, value in batch.items()])
         is_full = self._writes + len(batch) > WRITES_MAX or self._bytes + size > BYTES_MAX
         if not self._count and (is_full or len(batch) < WRITES_MIN):
@@ -73,11 +79,18 @@ class Journal:
     def _add(self, batch: Batch, entry: bytes) -> None:
         self._changes.update(batch)
         self._changes[_key(self._count)] = None
-        self._count, self._writes, self._bytes = self._count + 1, self._writes + len(batch), self._bytes + len(entry)
+        self._count, self._writes, self._bytes = (
+            self._count + 1,
+            self._writes + len(batch),
+            self._bytes + len(entry),
+        )
 
 
 def records(snapshot: Iterable[Row]) -> Iterator[Row]:
-    """The rows of all tables in key order. The store's own keys, the journal among them, sort first in `snapshot`."""
+    """The rows of all tables in key order.
+
+    The store's own keys, the journal among them, sort first in `snapshot`.
+    """
     rows, changes, count = iter(snapshot), dict[bytes, bytes | None](), 0
     for key, value in rows:
         if key[0]:

@@ -1,4 +1,5 @@
-"""The reference store, in memory: what every store must do, and, on command, everything that a disk may do instead.
+"""The reference store, in memory: what every store must do, and, on command, everything that a disk
+may do instead.
 
     store = MemoryStore(schema)                    every commit is durable when it is answered
     store = MemoryStore(schema, sync=False)        commits are durable at `sync()`; `crash` may lose the later ones, from the end
@@ -6,9 +7,10 @@
     store.full = True                              no room until it is False again
     store.crash()                                  what a power cut leaves; the handle is a freshly opened one
 
-A `MemoryStore` is one handle on a `MemoryMedium`; `rival()` opens a second one, as no lock of a real disk would allow. Data are
-kept in plain form, keys as encoded bytes: nothing is shared with what came in or goes out, and a copy costs a few
-dictionaries of references, made when one of the two sides writes. Needs attrs and nothing else.
+A `MemoryStore` is one handle on a `MemoryMedium`; `rival()` opens a second one, as no lock of a
+real disk would allow. Data are kept in plain form, keys as encoded bytes: nothing is shared with
+what came in or goes out, and a copy costs a few dictionaries of references, made when one of the
+two sides writes. Needs attrs and nothing else.
 """
 
 from __future__ import annotations
@@ -19,11 +21,19 @@ from collections.abc import Iterator, Sequence
 from enum import Enum
 from typing import Any, Self
 
-from ...core.driver import Outcome
-from ...core.effects import Write
-from ...core.plain import Plain
-from ..base import MetadataStore, StoreClosed, StoreError, StoreFenced, StoreFull, StoreIdentity, StoreUncertain
-from .shapes import Schema, Shapes, decode_key
+from pinfold.backends.base import (
+    MetadataStore,
+    StoreClosed,
+    StoreError,
+    StoreFenced,
+    StoreFull,
+    StoreIdentity,
+    StoreUncertain,
+)
+from pinfold.backends.metadata.validation import Schema, Shapes, decode_key
+from pinfold.core.driver import Outcome
+from pinfold.core.effects import Write
+from pinfold.core.plain import Plain
 
 Batch = tuple[tuple[str, bytes, Plain], ...]
 """The writes of one commit: table, key bytes without the table, plain record or None."""
@@ -40,7 +50,10 @@ class Fault(Enum):
 
 
 class MemoryMedium:
-    """What would be on the disk. `tables` is what a reader sees; `durable` with the batches of `unsynced` applied gives it."""
+    """What would be on the disk.
+
+    `tables` is what a reader sees; `durable` with the batches of `unsynced` applied gives it.
+    """
 
     def __init__(self, identity: StoreIdentity, tables: Sequence[str]) -> None:
         self.identity = identity
@@ -48,7 +61,8 @@ class MemoryMedium:
         self.tables: Tables = {table: {} for table in tables}
         self.durable: Tables = self.tables
         self.unsynced: deque[Batch] = deque()
-        self._owned: set[str] = set(tables)  # tables whose dictionary no other medium and no `durable` refers to
+        # Tables whose dictionary no other medium and no `durable` refers to.
+        self._owned: set[str] = set(tables)
 
     def apply(self, batch: Batch) -> None:
         for table, key, frozen in batch:
@@ -73,7 +87,9 @@ class MemoryMedium:
         self.apply(batch)
 
     def lose(self, count: int) -> None:
-        """Go back to what is durable and the unsynced batches but the last `count`; all that is then durable."""
+        """Go back to what is durable and the unsynced batches but the last `count`; all that is
+        then durable.
+        """
         kept = list(self.unsynced)[: len(self.unsynced) - count]
         self.tables = dict(self.durable)
         self._owned.clear()
@@ -92,12 +108,22 @@ class MemoryMedium:
 
 
 class MemoryStore(MetadataStore):
-    """The in-memory reference metadata store, with fault injection. With `sync=False`, commits become durable only at `sync()`.
-    Set `full` to simulate a full disk. `check=False` skips record validation."""
+    """The in-memory reference metadata store, with fault injection.
+
+    With `sync=False`, commits become durable only at `sync()`. Set `full` to simulate a full disk.
+    `check=False` skips record validation.
+    """
 
     def __init__(
-        self, schema: Schema, *, owner: str = "", shard: int = 0, store_id: str = "", sync: bool = True, check: bool = True,
-    ) -> None:  # fmt: skip
+        self,
+        schema: Schema,
+        *,
+        owner: str = "",
+        shard: int = 0,
+        store_id: str = "",
+        sync: bool = True,
+        check: bool = True,
+    ) -> None:
         self._shapes = Shapes(schema, check=check)
         identity = StoreIdentity(store_id or os.urandom(16).hex(), shard, owner, medium="memory")
         self._medium = MemoryMedium(identity, self._shapes.tables)
@@ -112,7 +138,7 @@ class MemoryStore(MetadataStore):
         self._uncertain = False
         self.failure = None
 
-    # ---- the contract ----------------------------------------------------------------------------------------
+    # ---- the contract
 
     @property
     def identity(self) -> StoreIdentity:
@@ -129,7 +155,10 @@ class MemoryStore(MetadataStore):
     def commit(self, writes: Sequence[Write]) -> Outcome:
         self._check_usable()
         if self._medium.term != self._term:
-            raise StoreFenced(f"term {self._medium.term} has claimed this store; this handle has term {self._term}")
+            raise StoreFenced(
+                f"term {self._medium.term} has claimed this store; this handle has term "
+                f"{self._term}"
+            )
         batch = self._freeze(writes)
         if not batch:
             return Outcome.DONE
@@ -137,32 +166,44 @@ class MemoryStore(MetadataStore):
             return self._failed(Outcome.NOT_DONE, StoreFull("this store is full"))
         fault = self._faults.popleft() if self._faults else None
         if fault is Fault.REFUSED:
-            return self._failed(Outcome.NOT_DONE, StoreError("the store refused this commit (injected fault)"))
+            return self._failed(
+                Outcome.NOT_DONE, StoreError("the store refused this commit (injected fault)")
+            )
         if fault is not Fault.UNKNOWN_LOST:
             self._apply(batch)
         if fault is not None:
             self._uncertain = True
-            return self._failed(Outcome.UNKNOWN, StoreUncertain("the outcome of this commit is unknown (injected fault)"))
+            return self._failed(
+                Outcome.UNKNOWN,
+                StoreUncertain("the outcome of this commit is unknown (injected fault)"),
+            )
         self.failure = None
         return Outcome.DONE
 
     def scan(self) -> Iterator[tuple[str, Any, Any]]:
         self._check_usable()
         rows = [(table, sorted(self._medium.tables[table].items())) for table in self.tables]
-        return ((table, decode_key(key), self._shapes.thaw(table, frozen)) for table, items in rows for key, frozen in items)
+        return (
+            (table, decode_key(key), self._shapes.thaw(table, frozen))
+            for table, items in rows
+            for key, frozen in items
+        )
 
     def fence(self, term: int) -> None:
         self._check_usable()
         if term == self._term == self._medium.term and term > 0:
             return
         if term <= self._medium.term:
-            raise StoreFenced(f"term {term} is not later than term {self._medium.term}, which has claimed this store")
+            raise StoreFenced(
+                f"term {term} is not later than term {self._medium.term}, which has claimed this "
+                "store"
+            )
         self._medium.term = self._term = term
 
     def close(self) -> None:
         self._closed = True
 
-    # ---- on command ------------------------------------------------------------------------------------------
+    # ---- on command
 
     def inject(self, *faults: Fault) -> None:
         """Inject these faults into the next commits, one each, in order."""
@@ -178,8 +219,9 @@ class MemoryStore(MetadataStore):
         return len(self._medium.unsynced)
 
     def crash(self, lost: int | None = None) -> None:
-        """Simulate a power failure: lose the last `lost` unsynced commits (all if None), each atomically. The handle is reopened
-        without a term, and pending injected faults are cleared."""
+        """Simulate a power failure: lose the last `lost` unsynced commits (all if None), each
+        atomically. The handle is reopened without a term, and pending injected faults are cleared.
+        """
         count = self.unsynced if lost is None else lost
         if not 0 <= count <= self.unsynced:
             raise ValueError(f"cannot lose {lost} commits: {self.unsynced} are not durable")
@@ -197,7 +239,9 @@ class MemoryStore(MetadataStore):
         return self._handle(self._medium)
 
     def copy(self) -> Self:
-        """An independent store in the same state, with this handle's term, faults and uncertainty."""
+        """An independent store in the same state, with this handle's term, faults and
+        uncertainty.
+        """
         twin = self._handle(self._medium.copy())
         twin._term, twin._closed, twin._uncertain = self._term, self._closed, self._uncertain
         twin.full = self.full
@@ -206,11 +250,15 @@ class MemoryStore(MetadataStore):
         return twin
 
     def frozen(self) -> tuple[Any, ...]:
-        """Return the visible state as one hashable value: `(term, ((table, ((key bytes, plain record), ...)), ...))`."""
+        """Return the visible state as one hashable value: `(term, ((table, ((key bytes, plain
+        record), ...)), ...))`.
+        """
         tables = self._medium.tables
-        return self.term, tuple((table, tuple(sorted(tables[table].items()))) for table in self.tables)
+        return self.term, tuple(
+            (table, tuple(sorted(tables[table].items()))) for table in self.tables
+        )
 
-    # ---- inside ----------------------------------------------------------------------------------------------
+    # ---- inside
 
     def _handle(self, medium: MemoryMedium) -> Self:
         twin = self.__class__.__new__(self.__class__)

@@ -1,22 +1,28 @@
-"""The format of a block file: one copy's blocks, contiguous, behind a header that says what they are.
+"""The format of a block file: one copy's blocks, contiguous, behind a header that says what they
+are.
 
     offset 0   magic            8 bytes  b"pinfold\\n"
                version          u16      1
                reserved         u16      0
                data_offset      u32      where the blocks start: a multiple of 4096
                meta_bytes       u32      length of the JSON text
-               header_checksum  u32      crc32 of everything before `data_offset`, this field taken as 0
-               data_bytes       u64      sum of the block sizes; the file ends at data_offset + data_bytes
-    offset 32  meta             JSON     {"copy", "spec" (plain form: key, sizes, checksum, ...), "checksums", "manifest"}
+               header_checksum  u32      crc32 of everything before `data_offset`, this field taken
+                                as 0
+               data_bytes       u64      sum of the block sizes; the file ends at data_offset +
+                                data_bytes
+    offset 32  meta             JSON     {"copy", "spec" (plain form: key, sizes, checksum, ...),
+               "checksums", "manifest"}
                zeros            up to `data_offset`
 
-A compressed file sets the COMPRESSED bit of `version`, so that releases without compression refuse it. Its `data_bytes` are the
-stored bytes, and its meta adds "extents": the offsets and the stored lengths of the blocks.
+A compressed file sets the COMPRESSED bit of `version`, so that releases without compression refuse
+it. Its `data_bytes` are the stored bytes, and its meta adds "extents": the offsets and the stored
+lengths of the blocks.
 
-Numbers are little-endian; bytes in JSON are {"hex": "..."}. The header is as long for a copy before its checksums are known
-as after, so the blocks can be written first and the header last. Every bit of the file is under a checksum: the header under
-its own, the blocks under the spec's. Change anything here, or the fields of `Spec`, `Key` or `Layout`, or how a group id or a
-manifest hash is made (`core/ids.py`), and VERSION rises.
+Numbers are little-endian; bytes in JSON are {"hex": "..."}. The header is as long for a copy before
+its checksums are known as after, so the blocks can be written first and the header last. Every bit
+of the file is under a checksum: the header under its own, the blocks under the spec's. Change
+anything here, or the fields of `Spec`, `Key` or `Layout`, or how a group id or a manifest hash is
+made (`core/ids.py`), and VERSION rises.
 """
 
 from __future__ import annotations
@@ -30,10 +36,10 @@ from typing import Any, Final
 
 from attrs import define, evolve
 
-from ...core.commands import Spec
-from ...core.ids import CopyId, manifest_hash
-from ...core.plain import INT_MAX, PlainError, pack, unpack
-from ..tier import TierCorrupt, TierRefused
+from pinfold.backends.tier import TierCorrupt, TierRefused
+from pinfold.core.commands import Spec
+from pinfold.core.ids import CopyId, manifest_hash
+from pinfold.core.plain import INT_MAX, PlainError, pack, unpack
 
 MAGIC: Final = b"pinfold\n"
 VERSION: Final = 2
@@ -71,8 +77,9 @@ class Header:
 
 
 def geometry(copy: CopyId, spec: Spec, *, compressed: bool = False) -> Geometry:
-    """The geometry follows from the copy id and the spec alone; `file_bytes` is what the copy takes on disk. A compressed file
-    starts with empty blocks and grows as they are written."""
+    """The geometry follows from the copy id and the spec alone; `file_bytes` is what the copy takes
+    on disk. A compressed file starts with empty blocks and grows as they are written.
+    """
     widest = [INT_MAX] * len(spec.sizes)
     longest = _meta(copy, spec, widest, bytes(16), (widest, widest) if compressed else ())
     if compressed:
@@ -87,16 +94,26 @@ def _geometry(header_bytes: int, sizes: Sequence[int]) -> Geometry:
     return Geometry(data_offset, tuple(ends[:-1]), ends[-1])
 
 
-def encode(copy: CopyId, spec: Spec, checksums: Sequence[int], manifest: bytes, where: Geometry | None = None) -> bytes:
+def encode(
+    copy: CopyId,
+    spec: Spec,
+    checksums: Sequence[int],
+    manifest: bytes,
+    where: Geometry | None = None,
+) -> bytes:
     """The header, padded to `data_offset`."""
     where = where or geometry(copy, spec)
     data_offset, data_bytes = where.data_offset, where.file_bytes - where.data_offset
     version = VERSION | COMPRESSED if where.lengths else VERSION
-    meta = _meta(copy, spec, checksums, manifest, (where.offsets, where.lengths) if where.lengths else ())
+    meta = _meta(
+        copy, spec, checksums, manifest, (where.offsets, where.lengths) if where.lengths else ()
+    )
     header = bytearray(data_offset)
     header[PREAMBLE_BYTES : PREAMBLE_BYTES + len(meta)] = meta
     _PREAMBLE.pack_into(header, 0, MAGIC, version, 0, data_offset, len(meta), 0, data_bytes)
-    _PREAMBLE.pack_into(header, 0, MAGIC, version, 0, data_offset, len(meta), zlib.crc32(header), data_bytes)
+    _PREAMBLE.pack_into(
+        header, 0, MAGIC, version, 0, data_offset, len(meta), zlib.crc32(header), data_bytes
+    )
     return bytes(header)
 
 
@@ -109,53 +126,94 @@ def header_bytes(name: str, preamble: bytes) -> int:
     if magic != MAGIC:
         raise TierCorrupt(f"{name} is not a block file: invalid magic number")
     if version & ~COMPRESSED != VERSION:
-        raise TierRefused(f"{name} has format version {version}; this pinfold reads version {VERSION}")
-    if not PREAMBLE_BYTES + meta_bytes <= data_offset <= HEADER_BYTES_MAX or data_offset % ALIGN_BYTES:
+        raise TierRefused(
+            f"{name} has format version {version}; this pinfold reads version {VERSION}"
+        )
+    if (
+        not PREAMBLE_BYTES + meta_bytes <= data_offset <= HEADER_BYTES_MAX
+        or data_offset % ALIGN_BYTES
+    ):
         raise TierCorrupt(f"the header of {name} is damaged: inconsistent lengths")
     return int(data_offset)
 
 
 def decode(name: str, header: bytes, file_bytes: int) -> Header:
-    """The header of file `name`, checked as far as can be without the blocks. Raises TierCorrupt."""
+    """The header of file `name`, checked as far as can be without the blocks. Raises
+    TierCorrupt.
+    """
     _, _, _, data_offset, meta_bytes, header_checksum, data_bytes = _PREAMBLE.unpack_from(header)
     bare = bytearray(header)
     _PREAMBLE.pack_into(bare, 0, *_PREAMBLE.unpack_from(header)[:5], 0, data_bytes)
     if zlib.crc32(bare) != header_checksum:
         raise TierCorrupt(f"the header of {name} is damaged: checksum mismatch")
     if file_bytes != data_offset + data_bytes:
-        raise TierCorrupt(f"{name} has {file_bytes} bytes, but its header specifies {data_offset + data_bytes}")
-    copy, spec, checksums, manifest, (offsets, lengths) = _parse(name, header[PREAMBLE_BYTES : PREAMBLE_BYTES + meta_bytes])
-    layout = Geometry(data_offset, offsets, file_bytes, lengths) if lengths else _geometry(data_offset, spec.sizes)
-    if layout.file_bytes != file_bytes or {len(checksums), len(layout.offsets), len(lengths or checksums)} != {len(spec.sizes)}:
-        raise TierCorrupt(f"the header of {name} is inconsistent: sizes, checksums and length do not agree")
+        raise TierCorrupt(
+            f"{name} has {file_bytes} bytes, but its header specifies {data_offset + data_bytes}"
+        )
+    copy, spec, checksums, manifest, (offsets, lengths) = _parse(
+        name, header[PREAMBLE_BYTES : PREAMBLE_BYTES + meta_bytes]
+    )
+    layout = (
+        Geometry(data_offset, offsets, file_bytes, lengths)
+        if lengths
+        else _geometry(data_offset, spec.sizes)
+    )
+    if layout.file_bytes != file_bytes or {
+        len(checksums),
+        len(layout.offsets),
+        len(lengths or checksums),
+    } != {len(spec.sizes)}:
+        raise TierCorrupt(
+            f"the header of {name} is inconsistent: sizes, checksums and length do not agree"
+        )
     if manifest_hash(spec.checksum, spec.sizes, checksums) != manifest:
-        raise TierCorrupt(f"the header of {name} is inconsistent: its checksums do not match its manifest")
+        raise TierCorrupt(
+            f"the header of {name} is inconsistent: its checksums do not match its manifest"
+        )
     return Header(copy, spec, checksums, manifest, layout)
 
 
-def _meta(copy: CopyId, spec: Spec, checksums: Sequence[int], manifest: bytes, extents: Sequence[Sequence[int]] = ()) -> bytes:
-    content = {"copy": list(copy), "spec": pack(spec), "checksums": list(checksums), "manifest": manifest}
+def _meta(
+    copy: CopyId,
+    spec: Spec,
+    checksums: Sequence[int],
+    manifest: bytes,
+    extents: Sequence[Sequence[int]] = (),
+) -> bytes:
+    content = {
+        "copy": list(copy),
+        "spec": pack(spec),
+        "checksums": list(checksums),
+        "manifest": manifest,
+    }
     if extents:
         content["extents"] = extents
     return json.dumps(content, separators=(",", ":"), default=_hex).encode("ascii")
 
 
 def _hex(value: Any) -> dict[str, str]:
-    return {"hex": value.hex()}  # json asks for bytes only: the plain form has nothing else that it does not know
+    # Json asks for bytes only: the plain form has nothing else that it does not know.
+    return {"hex": value.hex()}
 
 
 def _unhex(value: dict[str, Any]) -> Any:
     return bytes.fromhex(value["hex"]) if value.keys() == {"hex"} else value
 
 
-def _parse(name: str, meta: bytes) -> tuple[CopyId, Spec, tuple[int, ...], bytes, tuple[tuple[int, ...], ...]]:
+def _parse(
+    name: str, meta: bytes
+) -> tuple[CopyId, Spec, tuple[int, ...], bytes, tuple[tuple[int, ...], ...]]:
     try:
         content = json.loads(meta.decode("ascii"), object_hook=_unhex)
         copy = unpack(CopyId, content["copy"])
         spec = unpack(Spec, content["spec"])
         checksums = unpack(tuple[int, ...], content["checksums"])
         manifest = unpack(bytes, content["manifest"])
-        offsets, lengths = unpack(tuple[tuple[int, ...], ...], content["extents"]) if "extents" in content else ((), ())
+        offsets, lengths = (
+            unpack(tuple[tuple[int, ...], ...], content["extents"])
+            if "extents" in content
+            else ((), ())
+        )
     except (ValueError, KeyError, TypeError, RecursionError, PlainError) as error:
         raise TierCorrupt(f"cannot decode the header of {name}: {error}") from None
     if any(size < 0 for size in spec.sizes):

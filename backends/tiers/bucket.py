@@ -1,8 +1,9 @@
 """A shared store in an S3-compatible bucket, with the object names and format of a folder.
 
-A bucket has no locks, so deletions are fenced by ordering. A deleting node writes an intent and then reads the fence; an adopting
-term writes the fence and then reads the intent. At least one sees the other: the deletion is skipped or the object is not
-adopted. The intent has the name of an unpublished file, so garbage collection removes one that is left behind.
+A bucket has no locks, so deletions are fenced by ordering. A deleting node writes an intent and
+then reads the fence; an adopting term writes the fence and then reads the intent. At least one sees
+the other: the deletion is skipped or the object is not adopted. The intent has the name of an
+unpublished file, so garbage collection removes one that is left behind.
 """
 
 from __future__ import annotations
@@ -12,14 +13,14 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache
 from typing import Final
 
-from ...core.effects import Instance
-from ...core.ids import CopyId
-from ..tier import Found, TierIo
-from .blockfile import Header
-from .fence import PREFIX, superseded
-from .filetier import parse_name, partial_name, published_name
-from .objects import PARALLEL, RANGE_BYTES, Objects, parallel
-from .shared import SharedStore, header_of
+from pinfold.backends.tier import Found, TierIo
+from pinfold.backends.tiers.blockfile import Header
+from pinfold.backends.tiers.fence import PREFIX, superseded
+from pinfold.backends.tiers.filetier import parse_name, partial_name, published_name
+from pinfold.backends.tiers.objects import PARALLEL, RANGE_BYTES, Objects, parallel
+from pinfold.backends.tiers.shared import SharedStore, header_of
+from pinfold.core.effects import Instance
+from pinfold.core.ids import CopyId
 
 STARTUP_S: Final = 3.0
 """How long a starting node waits for each check of the bucket."""
@@ -54,12 +55,17 @@ class BucketStore(SharedStore):
         try:
             return next(parallel(lambda each: each(), [call], timeout_s)) or ""
         except TimeoutError:
-            raise TierIo(f"{self._objects.directory} did not respond within {timeout_s:g} s: check AWS_ENDPOINT_URL") from None
+            raise TierIo(
+                f"{self._objects.directory} did not respond within {timeout_s:g} s: check "
+                "AWS_ENDPOINT_URL"
+            ) from None
 
     def _open(self) -> None:
         super()._open()
         if self._may_mark:  # here, because the bucket may be unreachable during `claim`
-            if not self._objects.marked() and (self._was_used or not any(map(parse_name, self._objects.walk()))):
+            if not self._objects.marked() and (
+                self._was_used or not any(map(parse_name, self._objects.walk()))
+            ):
                 self._objects.put_mark(self._objects.owner)
             self._may_mark = False
 
@@ -71,7 +77,10 @@ class BucketStore(SharedStore):
         return self._headers(copy)
 
     def fence(self, shard: int, term: int) -> None:
-        """See `FencedStore`. Each term has its own object, so a delayed write cannot lower the fence."""
+        """See `FencedStore`.
+
+        Each term has its own object, so a delayed write cannot lower the fence.
+        """
         self._vouch()
         if (current := self._fenced(shard)) > term:
             raise superseded(self._objects.directory, current, term)
@@ -100,4 +109,9 @@ class BucketStore(SharedStore):
         self._headers.cache_clear()
 
     def adoptable(self, copies: Sequence[CopyId]) -> Iterator[Found | None]:
-        return parallel(lambda copy: None if self._objects.exists(partial_name(copy)) else header_of(self, copy), copies)
+        return parallel(
+            lambda copy: (
+                None if self._objects.exists(partial_name(copy)) else header_of(self, copy)
+            ),
+            copies,
+        )

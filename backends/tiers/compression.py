@@ -1,8 +1,11 @@
-"""Lossless compression of single blocks. A block that does not shrink is stored unchanged, which its length shows."""
+"""Lossless compression of single blocks.
+
+A block that does not shrink is stored unchanged, which its length shows.
+"""
 
 from __future__ import annotations
 
-from ..tier import TierCorrupt, TierIo
+from pinfold.backends.tier import TierCorrupt, TierIo
 
 try:
     import zstandard

@@ -1,9 +1,11 @@
-"""The DRAM tier: a slab of slots, copied with numpy. The only module of this layer that imports numpy.
+"""The DRAM tier: a slab of slots, copied with numpy. The only module of this layer that imports
+numpy.
 
 `shared` is a descriptor by which other processes may read what is sealed (`slab.py`).
 
-numpy's copies release the GIL (a memoryview slice does not, and stalls every thread for as long as the copy takes). The first
-touch of a page costs more than the copy that follows, so a thread touches the slab from the start on.
+numpy's copies release the GIL (a memoryview slice does not, and stalls every thread for as long as
+the copy takes). The first touch of a page costs more than the copy that follows, so a thread
+touches the slab from the start on.
 """
 
 from __future__ import annotations
@@ -19,13 +21,13 @@ from weakref import WeakSet
 
 import numpy
 
-from ...core.commands import Spec
-from ...core.effects import Instance
-from ...core.ids import SLOT_BYTES, CopyId, NodeName, Runs
-from ...core.requests import Payload
-from ..tier import TierIo, TierRefused
-from .slab import Pieces, joined, make, pieces_of
-from .volatile import Holding, VolatileTier
+from pinfold.backends.tier import TierIo, TierRefused
+from pinfold.backends.tiers.slab import Pieces, joined, make, pieces_of
+from pinfold.backends.tiers.volatile import Holding, VolatileTier
+from pinfold.core.commands import Spec
+from pinfold.core.effects import Instance
+from pinfold.core.ids import SLOT_BYTES, CopyId, NodeName, Runs
+from pinfold.core.requests import Payload
 
 HEADROOM: Final = 64
 """Before the copy of a block, for whoever sends it on and has to say what it is."""
@@ -35,7 +37,9 @@ HELD_BYTES_MAX: Final = 2**18
 """So much is copied sooner than the lock is given up and had again."""
 
 POPULATE_WRITE: Final = 23
-"""MADV_POPULATE_WRITE, of Linux 5.14 and later: pages get their memory, and what is in them stays."""
+"""MADV_POPULATE_WRITE, of Linux 5.14 and later: pages get their memory, and what is in them
+stays.
+"""
 TOUCH_BYTES: Final = 2**24
 
 
@@ -44,7 +48,9 @@ def address(array: numpy.ndarray[Any, Any]) -> int:
 
 
 class Roomy(numpy.ndarray[Any, Any]):
-    """Copies of blocks, with nobody's bytes in its first `headroom`: a wire need not copy them again to label them."""
+    """Copies of blocks, with nobody's bytes in its first `headroom`: a wire need not copy them
+    again to label them.
+    """
 
     headroom = HEADROOM
 
@@ -64,10 +70,12 @@ class InPlace(tuple[None, ...]):
 
 
 class DramTier(VolatileTier):
-    """The blocks of an instance lie one after the other in `instance.slots`, each from the beginning of a slot.
+    """The blocks of an instance lie one after the other in `instance.slots`, each from the
+    beginning of a slot.
 
-    Which slots an instance gets is the node machine's decision; a slot that still has another instance's bytes is refused
-    loudly (`InvariantViolation` USE-1). Raises TierRefused for slots outside the slab, or not as many as the blocks need.
+    Which slots an instance gets is the node machine's decision; a slot that still has another
+    instance's bytes is refused loudly (`InvariantViolation` USE-1). Raises TierRefused for slots
+    outside the slab, or not as many as the blocks need.
     """
 
     def __init__(self, slots: int, node: str = "") -> None:
@@ -80,21 +88,36 @@ class DramTier(VolatileTier):
         except OSError as error:
             raise TierIo(f"cannot allocate a slab of {slots * SLOT_BYTES} bytes: {error}") from None
         self._slab = numpy.frombuffer(self._shown.room, dtype=numpy.uint8)
-        self._toucher = Thread(target=self._touch, args=(self._shown.memory,), name="pinfold-touch", daemon=True)
+        self._toucher = Thread(
+            target=self._touch, args=(self._shown.memory,), name="pinfold-touch", daemon=True
+        )
         self._toucher.start()
         self._where: dict[tuple[CopyId, Runs], tuple[Pieces, ...]] = {}
         _tiers.add(self)
 
-    def expose(self, instance: Instance, spec: Spec, blocks: Sequence[int]) -> tuple[list[memoryview], Payload]:
-        """Writable views of blocks of an unsealed instance, and the payload to `write` once they are filled.
+    def expose(
+        self, instance: Instance, spec: Spec, blocks: Sequence[int]
+    ) -> tuple[list[memoryview], Payload]:
+        """Writable views of blocks of an unsealed instance, and the payload to `write` once they
+        are filled.
 
         The caller must stop using the views before the instance is verified or released.
         """
-        where, room = self._where.get((instance.copy, instance.slots)) or pieces_of(instance, spec), self._shown.room
+        where, room = (
+            self._where.get((instance.copy, instance.slots)) or pieces_of(instance, spec),
+            self._shown.room,
+        )
         pieces = joined([piece for block in blocks for piece in where[block]])
         return [room[start:end] for start, end in pieces], InPlace([None] * len(blocks))
 
-    def write(self, instance: Instance, spec: Spec, blocks: Sequence[int], checksums: Sequence[int], data: Payload) -> None:
+    def write(
+        self,
+        instance: Instance,
+        spec: Spec,
+        blocks: Sequence[int],
+        checksums: Sequence[int],
+        data: Payload,
+    ) -> None:
         if type(data) is not InPlace:
             super().write(instance, spec, blocks, checksums, data)
             return
@@ -102,7 +125,9 @@ class DramTier(VolatileTier):
         for block, announced in zip(blocks, checksums, strict=True):
             holding.checksums[block] = announced
 
-    def peek(self, instance: Instance, spec: Spec, blocks: Sequence[int]) -> tuple[tuple[int, ...], Payload]:
+    def peek(
+        self, instance: Instance, spec: Spec, blocks: Sequence[int]
+    ) -> tuple[tuple[int, ...], Payload]:
         holding = self._find_sealed(instance, spec, blocks)
         data = tuple([self._see(instance, block, spec.sizes[block]) for block in blocks])
         return self._checked(holding, blocks, data), data
@@ -112,7 +137,9 @@ class DramTier(VolatileTier):
             return
         for first, count in instance.slots:
             if first < 0 or count < 1 or first + count > self.slots:
-                raise TierRefused(f"slots {first} to {first + count - 1} are not in a slab of {self.slots}")
+                raise TierRefused(
+                    f"slots {first} to {first + count - 1} are not in a slab of {self.slots}"
+                )
         given = sum([count for _, count in instance.slots])
         if given != spec.slots:
             raise TierRefused(f"the blocks of {instance.copy} need {spec.slots} slots, not {given}")
@@ -151,7 +178,13 @@ class DramTier(VolatileTier):
     def _sealed(self, holding: Holding) -> None:
         known = [checksum for checksum in holding.checksums if checksum is not None]
         instance = holding.instance
-        self._shown.publish(instance, holding.spec, holding.sealed, known, self._where[instance.copy, instance.slots])
+        self._shown.publish(
+            instance,
+            holding.spec,
+            holding.sealed,
+            known,
+            self._where[instance.copy, instance.slots],
+        )
 
     def _drop(self, instance: Instance, spec: Spec) -> None:
         self._shown.withdraw(instance)
@@ -170,12 +203,18 @@ class DramTier(VolatileTier):
             del self._slab, self._shown
 
     def _touch(self, memory: mmap) -> None:
-        """Through ctypes, since `mmap.madvise` keeps the interpreter's lock. An older kernel refuses: pages are touched later."""
-        os.setpriority(os.PRIO_PROCESS, get_native_id(), 19)  # whoever needs a page now touches it himself
+        """Through ctypes, since `mmap.madvise` keeps the interpreter's lock.
+
+        An older kernel refuses: pages are touched later.
+        """
+        # Whoever needs a page now touches it himself.
+        os.setpriority(os.PRIO_PROCESS, get_native_id(), 19)
         advise, first = ctypes.CDLL(None).madvise, ctypes.c_char.from_buffer(memory)
         at, end = ctypes.addressof(first), ctypes.addressof(first) + len(memory)
         while at < end and not self._closed:
-            if advise(ctypes.c_void_p(at), ctypes.c_size_t(min(TOUCH_BYTES, end - at)), POPULATE_WRITE):
+            if advise(
+                ctypes.c_void_p(at), ctypes.c_size_t(min(TOUCH_BYTES, end - at)), POPULATE_WRITE
+            ):
                 return
             at += TOUCH_BYTES
 

@@ -1,8 +1,9 @@
 """Fencing of deletions in a shared store.
 
-Rebuilt metadata has no record of the deletions that were in flight, and adopts every object that it finds. So a term writes its
-number to `fence.SHARD` before it lists the store, and deletions ordered by earlier terms are skipped. A lock on the ownership
-marker makes checking and deleting one step: a node that stalls in between delays the adoption, and one that dies does not.
+Rebuilt metadata has no record of the deletions that were in flight, and adopts every object that it
+finds. So a term writes its number to `fence.SHARD` before it lists the store, and deletions ordered
+by earlier terms are skipped. A lock on the ownership marker makes checking and deleting one step: a
+node that stalls in between delays the adoption, and one that dies does not.
 """
 
 from __future__ import annotations
@@ -15,9 +16,9 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Final, Protocol, runtime_checkable
 
-from ...core.effects import Instance
-from ..tier import TierIo
-from .files import FILE_MODE, MARK_NAME, mapping
+from pinfold.backends.tier import TierIo
+from pinfold.backends.tiers.files import FILE_MODE, MARK_NAME, mapping
+from pinfold.core.effects import Instance
 
 PREFIX: Final = "fence."
 
@@ -27,7 +28,9 @@ class FencedStore(Protocol):
     """Optional methods of a shared store. Both raise TierError."""
 
     def fence(self, shard: int, term: int) -> None:
-        """Once this returns, no `release_in` of an earlier term deletes an object that the shard can adopt."""
+        """Once this returns, no `release_in` of an earlier term deletes an object that the shard
+        can adopt.
+        """
 
     def release_in(self, term: int, instance: Instance) -> None:
         """As `release`, unless a later term has fenced the store."""
@@ -35,12 +38,16 @@ class FencedStore(Protocol):
 
 @contextmanager
 def held(folder: Path, shard: int, kind: int = fcntl.LOCK_SH) -> Iterator[int]:
-    """Yield the fencing term, which cannot change meanwhile. Raises TierError instead of waiting for the lock."""
+    """Yield the fencing term, which cannot change meanwhile.
+
+    Raises TierError instead of waiting for the lock.
+    """
     with mapping(f"locking the deletion fence of {folder}"), ExitStack() as stack:
         try:
             fcntl.flock(stack.enter_context((folder / MARK_NAME).open("r+b")), kind | fcntl.LOCK_NB)
         except OSError as error:
-            if error.errno not in (errno.ENOENT, errno.ENOSYS, errno.EOPNOTSUPP):  # unclaimed, or a file system without locks
+            # Unclaimed, or a file system without locks.
+            if error.errno not in (errno.ENOENT, errno.ENOSYS, errno.EOPNOTSUPP):
                 raise
         try:
             text = (folder / f"{PREFIX}{shard}").read_bytes().strip()
@@ -50,7 +57,10 @@ def held(folder: Path, shard: int, kind: int = fcntl.LOCK_SH) -> Iterator[int]:
 
 
 def superseded(store: Path | str, current: int, term: int) -> TierIo:
-    return TierIo(f"term {current} has fenced {store}; if term {term} still runs, run `pinfold restore --from-nodes`")
+    return TierIo(
+        f"term {current} has fenced {store}; if term {term} still runs, run `pinfold restore "
+        "--from-nodes`"
+    )
 
 
 def advance(folder: Path, shard: int, term: int) -> None:
@@ -62,7 +72,8 @@ def advance(folder: Path, shard: int, term: int) -> None:
             raise superseded(folder, current, term)
         fd = os.open(folder / f"{PREFIX}{shard}", os.O_WRONLY | os.O_CREAT, FILE_MODE)
         try:
-            os.pwrite(fd, b"%20d\n" % term, 0)  # in place, so that it needs no space on a full store
+            # In place, so that it needs no space on a full store.
+            os.pwrite(fd, b"%20d\n" % term, 0)
             os.fsync(fd)
         finally:
             os.close(fd)

@@ -1,8 +1,9 @@
-"""One directory of files: every call that a file tier makes to the operating system, with its failures mapped to tier errors.
+"""One directory of files: every call that a file tier makes to the operating system, with its
+failures mapped to tier errors.
 
-A port, so that a test can record the calls, kill the process between two of them, or work out what a power loss at any point
-would leave behind. Names are plain file names inside the directory; every call is complete when it returns (short reads and
-writes are carried on).
+A port, so that a test can record the calls, kill the process between two of them, or work out what
+a power loss at any point would leave behind. Names are plain file names inside the directory; every
+call is complete when it returns (short reads and writes are carried on).
 """
 
 from __future__ import annotations
@@ -18,8 +19,8 @@ from pathlib import Path
 from threading import Lock
 from typing import Final
 
-from ..locks import LockHeld, WriterLock
-from ..tier import TierCorrupt, TierError, TierFull, TierIo, TierLost, TierRefused
+from pinfold.backends.locks import LockHeld, WriterLock
+from pinfold.backends.tier import TierCorrupt, TierError, TierFull, TierIo, TierLost, TierRefused
 
 NO_ROOM: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 MARK_NAME: Final = "mark"
@@ -57,8 +58,9 @@ def mapping(what: str, *, definite: bool = True) -> Iterator[None]:
 class Files:
     """The files of one directory, which is made if it is not there (its parent must be).
 
-    A file that is being written stays open until it is published or removed: a write-back error is then surely told by its
-    fsync, and not lost with an inode that left memory in between. So open files are as many as unpublished copies.
+    A file that is being written stays open until it is published or removed: a write-back error is
+    then surely told by its fsync, and not lost with an inode that left memory in between. So open
+    files are as many as unpublished copies.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -87,7 +89,10 @@ class Files:
                 return ""
 
     def put_mark(self, mark: str) -> None:
-        """Make the mark, whole and durable or not at all. Of two who do it at once the later one wins; `vouch` tells both."""
+        """Make the mark, whole and durable or not at all.
+
+        Of two who do it at once the later one wins; `vouch` tells both.
+        """
         with mapping(f"writing the ownership marker of {self.directory}"):
             fd, half = tempfile.mkstemp(prefix=f"{MARK_NAME}.", dir=self.directory)
             with open(fd, "w", encoding="utf-8") as file:
@@ -98,7 +103,8 @@ class Files:
         self.sync_directory()
 
     def vouch(self) -> None:
-        """What lies here speaks of what we keep only while the mark is there: a disk that is not mounted looks like an empty one.
+        """What lies here speaks of what we keep only while the mark is there: a disk that is not
+        mounted looks like an empty one.
 
         Raises TierIo if the mark is missing, TierRefused if it is another's.
         """
@@ -109,18 +115,22 @@ class Files:
             raise self._unmarked()
         if found != self.owner:
             raise TierRefused(
-                f"{self.directory} is marked {found!r}, expected {self.owner!r}: it belongs to another cluster, node or store. "
-                "Give each its own folder, or empty this one if its contents are not needed"
+                f"{self.directory} is marked {found!r}, expected {self.owner!r}: it belongs to "
+                "another cluster, node or store. Give each its own folder, or empty this one if "
+                "its contents are not needed"
             )
         with mapping(f"checking the lock of {self.directory}"):
             is_here = self._lock is None or self._lock.is_at_its_path()
         if not is_here:
-            raise TierIo(f"{self.directory} changed after it was opened: a disk was mounted there. Restart the node")
+            raise TierIo(
+                f"{self.directory} changed after it was opened: a disk was mounted there. Restart "
+                "the node"
+            )
 
     def _unmarked(self) -> TierIo:
         return TierIo(
-            f"{self.directory} has no ownership marker. If a disk belongs there, mount it. To use the folder as it is, run: "
-            f"echo '{self.owner}' > '{self.directory / MARK_NAME}'"
+            f"{self.directory} has no ownership marker. If a disk belongs there, mount it. To use "
+            f"the folder as it is, run: echo '{self.owner}' > '{self.directory / MARK_NAME}'"
         )
 
     @contextmanager
@@ -136,7 +146,10 @@ class Files:
     # -- looking --
 
     def names(self) -> list[str]:
-        """All names in the directory, sorted. Raises TierIo or TierRefused if it does not show its mark."""
+        """All names in the directory, sorted.
+
+        Raises TierIo or TierRefused if it does not show its mark.
+        """
         names = sorted(self.walk())
         self.vouch()
         return names
@@ -148,7 +161,8 @@ class Files:
             for entry in entries:
                 has_mark |= entry.name == MARK_NAME
                 yield entry.name
-        if self.owner and not has_mark:  # asked of this very list: a disk may be mounted right after it was made
+        # Asked of this very list: a disk may be mounted right after it was made.
+        if self.owner and not has_mark:
             raise self._unmarked()
 
     def start(self, name: str, length: int) -> tuple[bytes, int]:
@@ -168,7 +182,10 @@ class Files:
         return os.path.lexists(self._path(name))
 
     def read(self, name: str, offset: int, length: int) -> bytes:
-        """Exactly `length` bytes from `offset`. Raises TierCorrupt if the file ends before, TierLost if there is none."""
+        """Exactly `length` bytes from `offset`.
+
+        Raises TierCorrupt if the file ends before, TierLost if there is none.
+        """
         with self.opened(name) as read:
             return read(offset, length)
 
@@ -190,13 +207,17 @@ class Files:
         if length >= AHEAD_BYTES and offset:
             # The kernel reads ahead for whoever goes on where he was, and then twice as fast.
             os.pread(fd, 1, offset - 1)
-        # pread gives memory that nobody has zeroed before; a buffer of our own would cost a pass over it
+        # pread gives memory that nobody has zeroed before; a buffer of our own would cost a pass
+        # over it
         pieces = [os.pread(fd, length, offset)]
         done = len(pieces[0])
         while done < length:
             piece = os.pread(fd, length - done, offset + done)
             if not piece:
-                raise TierCorrupt(f"{name} is truncated at byte {offset + done}: {length - done} bytes are missing")
+                raise TierCorrupt(
+                    f"{name} is truncated at byte {offset + done}: {length - done} bytes are "
+                    "missing"
+                )
             pieces.append(piece)
             done += len(piece)
         return pieces[0] if len(pieces) == 1 else b"".join(pieces)
@@ -204,14 +225,19 @@ class Files:
     # -- changing --
 
     def create(self, name: str, size: int) -> None:
-        """A new file with `size` bytes of room. Raises TierFull, or TierRefused if the name is taken; nothing is left then."""
+        """A new file with `size` bytes of room.
+
+        Raises TierFull, or TierRefused if the name is taken; nothing is left then.
+        """
         self.vouch()
         with mapping(f"creating {name}"):
             flags = os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
             try:
                 fd = os.open(self._path(name), flags, FILE_MODE)
             except FileExistsError:
-                raise TierRefused(f"{name} already exists: another writer is active or has crashed") from None
+                raise TierRefused(
+                    f"{name} already exists: another writer is active or has crashed"
+                ) from None
             try:
                 self._allocate(fd, size)
             except OSError:
@@ -222,7 +248,8 @@ class Files:
             self._writing[name] = fd
 
     def _allocate(self, fd: int, size: int) -> None:
-        # Room is taken at once, so that a full disk is told before the first block and the blocks lie together.
+        # Room is taken at once, so that a full disk is told before the first block and the blocks
+        # lie together.
         try:
             if size:
                 os.posix_fallocate(fd, 0, size)
@@ -245,7 +272,10 @@ class Files:
                     queue[0] = queue[0][count:]
 
     def sync(self, name: str) -> None:
-        """Make the bytes of a file that `create` made durable. After a failure nobody knows what is on the disk."""
+        """Make the bytes of a file that `create` made durable.
+
+        After a failure nobody knows what is on the disk.
+        """
         with mapping(f"syncing {name}", definite=False):
             os.fsync(self._writing[name])
 
@@ -278,19 +308,26 @@ class Files:
     # -- holding the directory --
 
     def lock(self, name: str) -> None:
-        """Hold the directory for this object, against other processes and other objects. Raises TierRefused if it is held."""
+        """Hold the directory for this object, against other processes and other objects.
+
+        Raises TierRefused if it is held.
+        """
         with mapping(f"locking {self.directory}"):
             try:
                 self._lock = WriterLock(self.directory / name, FILE_MODE)
             except LockHeld as held:
                 raise TierRefused(
-                    f"{self.directory} is in use by process {held}; two processes can't share one SSD tier"
+                    f"{self.directory} is in use by process {held}; two processes can't share one "
+                    "SSD tier"
                 ) from None
-            with suppress(PermissionError):  # somebody else's folder: how open it is was their decision
+            # Somebody else's folder: how open it is was their decision.
+            with suppress(PermissionError):
                 self.directory.chmod(FOLDER_MODE)
 
     def close(self) -> None:
-        """Close what is open; unpublished files stay where they are and are deleted when the directory is next opened."""
+        """Close what is open; unpublished files stay where they are and are deleted when the
+        directory is next opened.
+        """
         for name in list(self._writing):
             self._close_file(name)
         if self._lock is not None:

@@ -1,7 +1,9 @@
-"""What the tiers on file systems share: one file per copy, written under a temporary name and published atomically.
+"""What the tiers on file systems share: one file per copy, written under a temporary name and
+published atomically.
 
-Publishing is: read every block back, write the header, fsync the file, rename, fsync the directory. Each step rests on the
-one before, so at any instant a published name stands for whole, verified, durable bytes.
+Publishing is: read every block back, write the header, fsync the file, rename, fsync the directory.
+Each step rests on the one before, so at any instant a published name stands for whole, verified,
+durable bytes.
 """
 
 from __future__ import annotations
@@ -14,12 +16,8 @@ from typing import Final
 
 from attrs import define
 
-from ...core.commands import Spec
-from ...core.effects import Instance
-from ...core.ids import CopyId, manifest_hash
-from ...core.requests import Payload
-from ..checksums import checksum
-from ..tier import (
+from pinfold.backends.checksums import checksum
+from pinfold.backends.tier import (
     Damage,
     Found,
     ScanReport,
@@ -35,8 +33,22 @@ from ..tier import (
     runs,
     same_bytes,
 )
-from .blockfile import ALIGN_BYTES, PREAMBLE_BYTES, VERSION, Geometry, Header, decode, encode, geometry, header_bytes
-from .files import MARK_NAME, Files
+from pinfold.backends.tiers.blockfile import (
+    ALIGN_BYTES,
+    PREAMBLE_BYTES,
+    VERSION,
+    Geometry,
+    Header,
+    decode,
+    encode,
+    geometry,
+    header_bytes,
+)
+from pinfold.backends.tiers.files import MARK_NAME, Files
+from pinfold.core.commands import Spec
+from pinfold.core.effects import Instance
+from pinfold.core.ids import CopyId, manifest_hash
+from pinfold.core.requests import Payload
 
 RUN_BYTES_MAX: Final = 8 << 20
 """Neighbouring blocks are read in one go up to here; it bounds the memory of a verification."""
@@ -45,8 +57,11 @@ _NAME: Final = re.compile(r"c(\d{1,19})\.(\d{1,19})\.(\d{1,19})\.(blocks\d*|part
 
 
 def published_name(copy: CopyId) -> str:
-    """`c<shard>.<revision>.<ordinal>.blocks`, from version 3 on with its number behind. What another version has published is so
-    a foreign file: a directory frees all copies that it does not know."""
+    """`c<shard>.<revision>.<ordinal>.blocks`, from version 3 on with its number behind.
+
+    What another version has published is so a foreign file: a directory frees all copies that it
+    does not know.
+    """
     return f"{copy}.blocks{VERSION if VERSION > 2 else ''}"
 
 
@@ -63,22 +78,30 @@ def parse_name(name: str) -> tuple[CopyId, bool] | None:
     copy = CopyId(int(match[1]), int(match[2]), int(match[3]))
     published = match[4] != "part"
     exact = published_name(copy) if published else partial_name(copy)
-    return (copy, published) if exact == name else None  # leading zeros or another version make a foreign name
+    # Leading zeros or another version make a foreign name.
+    return (copy, published) if exact == name else None
 
 
 @define(eq=False)
 class Writing:
-    """An unpublished copy: what has been written is known to this object alone, so nobody else can go on with it."""
+    """An unpublished copy: what has been written is known to this object alone, so nobody else can
+    go on with it.
+    """
 
     spec: Spec
     geometry: Geometry
     checksums: list[int | None]
     broken: str = ""
-    """Why it can never be published: after a failed fsync a later one may succeed without the bytes being there."""
+    """Why it can never be published: after a failed fsync a later one may succeed without the bytes
+    being there.
+    """
 
 
 class FileTier:
-    """A `ByteTier` over the files of one directory. Subclasses decide about room, caching, and whose the directory is."""
+    """A `ByteTier` over the files of one directory.
+
+    Subclasses decide about room, caching, and whose the directory is.
+    """
 
     run_bytes = RUN_BYTES_MAX
 
@@ -106,7 +129,9 @@ class FileTier:
     def _geometry(self, copy: CopyId, spec: Spec) -> Geometry:
         return geometry(copy, spec)
 
-    def _write_run(self, name: str, writing: Writing, run: list[int], views: list[memoryview]) -> None:
+    def _write_run(
+        self, name: str, writing: Writing, run: list[int], views: list[memoryview]
+    ) -> None:
         self._files.write(name, writing.geometry.offsets[run[0]], views)
 
     # -- whose the folder is --
@@ -120,7 +145,14 @@ class FileTier:
 
     # -- the contract --
 
-    def write(self, instance: Instance, spec: Spec, blocks: Sequence[int], checksums: Sequence[int], data: Payload) -> None:
+    def write(
+        self,
+        instance: Instance,
+        spec: Spec,
+        blocks: Sequence[int],
+        checksums: Sequence[int],
+        data: Payload,
+    ) -> None:
         self._open()
         views = check_write(instance, spec, blocks, checksums, data)
         checksum(spec.checksum)  # an unknown algorithm is refused now, not when all bytes have come
@@ -139,7 +171,9 @@ class FileTier:
         writing = self._writing.get(copy)
         if writing is None:
             header = self._matching(copy, spec)
-            self._compare(copy, published_name(copy), header.geometry, spec, header.checksums, manifest)
+            self._compare(
+                copy, published_name(copy), header.geometry, spec, header.checksums, manifest
+            )
             return manifest
         if not same_bytes(writing.spec, spec):
             raise TierRefused(f"{copy} is being written with a different spec")
@@ -148,26 +182,35 @@ class FileTier:
         missing = [block for block, announced in enumerate(writing.checksums) if announced is None]
         if missing:
             raise TierLost(f"{copy} is incomplete: missing {name_blocks(missing)}")
-        actual = self._compare(copy, partial_name(copy), writing.geometry, spec, writing.checksums, manifest)
+        actual = self._compare(
+            copy, partial_name(copy), writing.geometry, spec, writing.checksums, manifest
+        )
         self._publish(copy, writing, Header(copy, writing.spec, actual, manifest, writing.geometry))
         return manifest
 
-    def load(self, instance: Instance, spec: Spec, blocks: Sequence[int]) -> tuple[tuple[int, ...], Payload]:
+    def load(
+        self, instance: Instance, spec: Spec, blocks: Sequence[int]
+    ) -> tuple[tuple[int, ...], Payload]:
         self._open()
         if instance.copy in self._writing:
             raise TierLost(f"{instance.copy} is not published yet")
         header = self._matching(instance.copy, spec)
         check_blocks(instance, spec, blocks)
         function = checksum(spec.checksum)
-        data = tuple(self._read_blocks(published_name(instance.copy), header.geometry, spec.sizes, blocks))
+        data = tuple(
+            self._read_blocks(published_name(instance.copy), header.geometry, spec.sizes, blocks)
+        )
         actual = tuple([function(view) for view in data])
         wrong = differing(blocks, [header.checksums[block] for block in blocks], actual)
         if wrong:
-            raise TierCorrupt(f"{name_blocks(wrong)} of {instance.copy} changed since it was published")
+            raise TierCorrupt(
+                f"{name_blocks(wrong)} of {instance.copy} changed since it was published"
+            )
         return actual, data
 
     def release(self, instance: Instance) -> None:
-        # Not synced: a copy that a power loss brings back is whole, and its id is freed again when the scan tells it.
+        # Not synced: a copy that a power loss brings back is whole, and its id is freed again when
+        # the scan tells it.
         self._open()
         with self._lock:
             self._writing.pop(instance.copy, None)
@@ -201,20 +244,35 @@ class FileTier:
             except TierError as error:
                 unread.append(Damage(copy, str(error)))
         found.sort(key=lambda each: each.copy)
-        return ScanReport(tuple(found), tuple(damaged), tuple(unread), tuple(refused), tuple(foreign))
+        return ScanReport(
+            tuple(found), tuple(damaged), tuple(unread), tuple(refused), tuple(foreign)
+        )
 
     def find(self, copy: CopyId, *, verify_bytes: bool = True) -> Found:
         self._open()
         header = self._read_header(copy)
         if verify_bytes:
-            self._compare(copy, published_name(copy), header.geometry, header.spec, header.checksums, header.manifest)
+            self._compare(
+                copy,
+                published_name(copy),
+                header.geometry,
+                header.spec,
+                header.checksums,
+                header.manifest,
+            )
         return Found(copy, header.spec, header.manifest, header.checksums)
 
     def copies(self, sought: Sequence[CopyId] = ()) -> tuple[CopyId, ...]:
         self._open()
         parsed = [parse_name(name) for name in self._files.names()]
         listed = {each[0] for each in parsed if each is not None}
-        return tuple(sorted(listed.union([copy for copy in sought if copy not in listed and self._is_there(copy)])))
+        return tuple(
+            sorted(
+                listed.union(
+                    [copy for copy in sought if copy not in listed and self._is_there(copy)]
+                )
+            )
+        )
 
     def close(self) -> None:
         if not self._closed:
@@ -270,7 +328,8 @@ class FileTier:
         except TierError as error:
             writing.broken = str(error)
             if renamed:
-                # Its name may not be durable, and nobody has been told of it. If it stays, it is whole all the same.
+                # Its name may not be durable, and nobody has been told of it. If it stays, it is
+                # whole all the same.
                 with suppress(TierError):
                     self._files.remove(final)
             raise
@@ -286,7 +345,9 @@ class FileTier:
         wanted = header_bytes(name, start[:PREAMBLE_BYTES])
         if length < wanted:
             raise TierCorrupt(f"{name} has {length} bytes: its header is truncated")
-        header = decode(name, start if len(start) == wanted else self._files.read(name, 0, wanted), length)
+        header = decode(
+            name, start if len(start) == wanted else self._files.read(name, 0, wanted), length
+        )
         if header.copy != copy:
             raise TierCorrupt(f"{name} contains a different copy, {header.copy}")
         return header
@@ -297,8 +358,12 @@ class FileTier:
             raise TierRefused(f"{copy} is stored with a different spec")
         return header
 
-    def _read_blocks(self, name: str, where: Geometry, sizes: Sequence[int], blocks: Sequence[int]) -> Iterator[memoryview]:
-        """Read-only views of `blocks`, in order; neighbours share one read and one buffer, which is the caller's alone."""
+    def _read_blocks(
+        self, name: str, where: Geometry, sizes: Sequence[int], blocks: Sequence[int]
+    ) -> Iterator[memoryview]:
+        """Read-only views of `blocks`, in order; neighbours share one read and one buffer, which is
+        the caller's alone.
+        """
         with self._files.opened(name) as read:
             for run in runs(sizes, blocks, self.run_bytes):
                 view = memoryview(read(where.offsets[run[0]], sum([sizes[block] for block in run])))
@@ -308,13 +373,23 @@ class FileTier:
                     start += sizes[block]
 
     def _compare(
-        self, copy: CopyId, name: str, where: Geometry, spec: Spec, expected: Sequence[int | None], manifest: bytes,
-    ) -> tuple[int, ...]:  # fmt: skip
+        self,
+        copy: CopyId,
+        name: str,
+        where: Geometry,
+        spec: Spec,
+        expected: Sequence[int | None],
+        manifest: bytes,
+    ) -> tuple[int, ...]:
         """Read every block; their checksums, which make `manifest`. Raises TierCorrupt."""
         function = checksum(spec.checksum)
         blocks = range(len(spec.sizes))
-        actual = tuple([function(view) for view in self._read_blocks(name, where, spec.sizes, blocks)])
+        actual = tuple(
+            [function(view) for view in self._read_blocks(name, where, spec.sizes, blocks)]
+        )
         if manifest_hash(spec.checksum, spec.sizes, actual) != manifest:
             wrong = differing(blocks, expected, actual)
-            raise TierCorrupt(f"{copy} does not match its manifest" + (f": {name_blocks(wrong)}" if wrong else ""))
+            raise TierCorrupt(
+                f"{copy} does not match its manifest" + (f": {name_blocks(wrong)}" if wrong else "")
+            )
         return actual

@@ -4,8 +4,9 @@
     caller's tensors -> snapshot -> slab      `snapshot` on the caller's stream, then a worker
     caller's tensors <- scratch  <- slab      `read_into`, on the caller's stream
 
-A worker waits for its copies, so the node's guard on the instance outlasts them. A device that does not signal in time is lost
-with its contents (`TierLost`), and the slab is never freed, because a late copy may still use it.
+A worker waits for its copies, so the node's guard on the instance outlasts them. A device that does
+not signal in time is lost with its contents (`TierLost`), and the slab is never freed, because a
+late copy may still use it.
 
 With `device="cpu"` the same code runs without a device.
 """
@@ -19,21 +20,30 @@ from itertools import accumulate, pairwise
 from threading import Lock
 from typing import Any, Final, Protocol
 
-from ...core.commands import Spec
-from ...core.effects import Instance
-from ...core.ids import SLOT_BYTES, CopyId, GroupId, Runs
-from ...core.requests import Payload
-from ..checksums import ON_DEVICE, dot_weights, of_slot_sums
-from ..tier import DeviceBuffer, TierFull, TierIo, TierLost, TierRefused, check_blocks
-from .slab import Piece, Pieces, joined, pieces_of
-from .volatile import Holding, VolatileTier
+from pinfold.backends.checksums import ON_DEVICE, dot_weights, of_slot_sums
+from pinfold.backends.tier import (
+    DeviceBuffer,
+    TierFull,
+    TierIo,
+    TierLost,
+    TierRefused,
+    check_blocks,
+)
+from pinfold.backends.tiers.slab import Piece, Pieces, joined, pieces_of
+from pinfold.backends.tiers.volatile import Holding, VolatileTier
+from pinfold.core.commands import Spec
+from pinfold.core.effects import Instance
+from pinfold.core.ids import SLOT_BYTES, CopyId, GroupId, Runs
+from pinfold.core.requests import Payload
 
 try:
     import torch
 
-    from ..tensors import Streams, pack, scatter, split
+    from pinfold.backends.tensors import Streams, pack, scatter, split
 except ImportError:
-    raise TierRefused("an HBM tier needs torch, which is not installed: pip install 'pinfold[torch]'") from None
+    raise TierRefused(
+        "an HBM tier needs torch, which is not installed: pip install 'pinfold[torch]'"
+    ) from None
 
 _cuda: Any = torch.cuda  # it has no types of its own
 
@@ -96,23 +106,32 @@ class _Way:
 
     def __init__(self, engine: Engine, pinned: bool) -> None:
         self.engine = engine
-        self.staging = torch.empty(STAGING_BYTES, dtype=torch.uint8, device="cpu", pin_memory=pinned)
+        self.staging = torch.empty(
+            STAGING_BYTES, dtype=torch.uint8, device="cpu", pin_memory=pinned
+        )
         self.bytes = self.staging.numpy()
         self.lock = Lock()
 
 
 class HbmTier(VolatileTier):
-    """Blocks lie in slots as in `DramTier`. `engine` makes what copies in one direction; by default a stream of the device.
-    `tell_lost` is told once why the device is lost: only another process can use it again. A `device` without an index
-    is the current device of the calling thread.
+    """Blocks lie in slots as in `DramTier`.
+
+    `engine` makes what copies in one direction; by default a stream of the device. `tell_lost` is
+    told once why the device is lost: only another process can use it again. A `device` without an
+    index is the current device of the calling thread.
 
     Raises TierFull if the device has no room for the slab, TierIo if there is no such device.
     """
 
     def __init__(
-        self, slots: int, device: str = "cuda", *, engine: Callable[[], Engine] | None = None, lost_s: float = LOST_S,
+        self,
+        slots: int,
+        device: str = "cuda",
+        *,
+        engine: Callable[[], Engine] | None = None,
+        lost_s: float = LOST_S,
         tell_lost: Callable[[str], object] = str,
-    ) -> None:  # fmt: skip
+    ) -> None:
         super().__init__()
         self._tell_lost = tell_lost
         if slots < 1:
@@ -129,13 +148,18 @@ class HbmTier(VolatileTier):
             self._slab = torch.zeros(slots * SLOT_BYTES, dtype=torch.uint8, device=place)
             self.device = self._slab.device
             self._weights = torch.empty(SLOT_BYTES // 4, dtype=torch.int64, device=self.device)
-            self._weights.copy_(torch.frombuffer(dot_weights(), dtype=torch.int64), non_blocking=True)
+            self._weights.copy_(
+                torch.frombuffer(dot_weights(), dtype=torch.int64), non_blocking=True
+            )
             if on_device:
-                _cuda.current_stream(self.device).synchronize()  # other streams do not wait for the zeroing
+                # Other streams do not wait for the zeroing.
+                _cuda.current_stream(self.device).synchronize()
             make = engine or ((lambda: Stream(self.device)) if on_device else AtOnce)
             self._in, self._out = _Way(make(), on_device), _Way(make(), on_device)
         except torch.OutOfMemoryError as error:
-            raise TierFull(f"cannot allocate {slots * SLOT_BYTES} bytes on {device}: {_sentence(error)}") from None
+            raise TierFull(
+                f"cannot allocate {slots * SLOT_BYTES} bytes on {device}: {_sentence(error)}"
+            ) from None
         except (RuntimeError, AssertionError) as error:
             raise TierIo(f"{device} can't be used: {_sentence(error)}") from None
 
@@ -143,23 +167,32 @@ class HbmTier(VolatileTier):
     def is_lost(self) -> bool:
         return bool(self._lost)
 
-    # ---- for callers in this process -------------------------------------------------------------------------------
+    # ---- for callers in this process
 
-    def snapshot(self, blocks: Sequence[Sequence[Any]]) -> tuple[tuple[DeviceBuffer, ...], tuple[int, ...]] | None:
-        """A private device copy of blocks, each given as its tensors, and their checksums. None if they must take the host path.
-        The caller's tensors are free again on return, however late the write runs."""
+    def snapshot(
+        self, blocks: Sequence[Sequence[Any]]
+    ) -> tuple[tuple[DeviceBuffer, ...], tuple[int, ...]] | None:
+        """A private device copy of blocks, each given as its tensors, and their checksums.
+
+        None if they must take the host path. The caller's tensors are free again on return, however
+        late the write runs.
+        """
         tensors = [part for parts in blocks for part in parts]
         sizes = [sum(part.nbytes for part in parts) for parts in blocks]
         if self._lost or not all(sizes) or any(tensor.device != self.device for tensor in tensors):
             return None
         try:
             with Streams(tensors).copying():
-                scratch = torch.empty(sum(map(_padded, sizes)), dtype=torch.uint8, device=self.device)
+                scratch = torch.empty(
+                    sum(map(_padded, sizes)), dtype=torch.uint8, device=self.device
+                )
                 flats = _blocks_in(scratch, sizes)
                 for flat, parts in zip(flats, blocks, strict=True):
                     for room, part in split(flat, parts):
                         pack(room, part)
-                return tuple(map(DeviceBuffer, flats)), _block_sums(self._slot_sums(scratch).cpu(), sizes)
+                return tuple(map(DeviceBuffer, flats)), _block_sums(
+                    self._slot_sums(scratch).cpu(), sizes
+                )
         except torch.OutOfMemoryError:
             return None
 
@@ -167,9 +200,13 @@ class HbmTier(VolatileTier):
         """The newest sealed instance of a group."""
         return None if self._lost else self._newest.get(group)
 
-    def read_into(self, holding: Holding, targets: Sequence[Sequence[Any]], streams: Streams) -> bool:
-        """Verify an instance on the device and copy it to `targets`: the tensors of each block, or of all blocks together.
-        False if the node must be asked instead. No guard is taken: slots that were reused meanwhile fail verification."""
+    def read_into(
+        self, holding: Holding, targets: Sequence[Sequence[Any]], streams: Streams
+    ) -> bool:
+        """Verify an instance on the device and copy it to `targets`: the tensors of each block, or
+        of all blocks together. False if the node must be asked instead. No guard is taken: slots
+        that were reused meanwhile fail verification.
+        """
         sizes, slab = holding.spec.sizes, self._slab
         expected = self._device_sums.get((holding.instance.copy, holding.instance.slots))
         if expected is None:
@@ -188,36 +225,56 @@ class HbmTier(VolatileTier):
         return True
 
     def _slot_sums(self, slots: Any) -> Any:
-        """The device's share of the `ON_DEVICE` checksum, in parts that bound the temporary memory."""
+        """The device's share of the `ON_DEVICE` checksum, in parts that bound the temporary
+        memory.
+        """
         words = slots.view(torch.int32).view(-1, SLOT_BYTES // 4)
-        return torch.cat([(part * self._weights).sum(1) for part in words.split(STAGING_BYTES // SLOT_BYTES)])
+        return torch.cat(
+            [(part * self._weights).sum(1) for part in words.split(STAGING_BYTES // SLOT_BYTES)]
+        )
 
-    def write(self, instance: Instance, spec: Spec, blocks: Sequence[int], checksums: Sequence[int], data: Payload) -> None:
+    def write(
+        self,
+        instance: Instance,
+        spec: Spec,
+        blocks: Sequence[int],
+        checksums: Sequence[int],
+        data: Payload,
+    ) -> None:
         if not data or not all(type(buffer) is DeviceBuffer for buffer in data):
             super().write(instance, spec, blocks, checksums, data)
             return
         self._open()
         check_blocks(instance, spec, blocks)
-        if list(map(len, data)) != [spec.sizes[block] for block in blocks] or len(checksums) != len(blocks):
+        if list(map(len, data)) != [spec.sizes[block] for block in blocks] or len(checksums) != len(
+            blocks
+        ):
             raise TierRefused(f"a write to {instance.copy} does not match its spec")
         self._check(instance, spec)
         holding = self._holding_for(instance, spec)
         where = self._where[instance.copy, instance.slots]
         with self._in.lock, self._working(self._in):
             for block, buffer in zip(blocks, data, strict=True):
-                for source, piece in split(buffer.tensor, [self._slab[start:end] for start, end in where[block]]):
+                for source, piece in split(
+                    buffer.tensor, [self._slab[start:end] for start, end in where[block]]
+                ):
                     self._in.engine.copy(piece, source)
         for block, announced in zip(blocks, checksums, strict=True):
             holding.checksums[block] = announced
 
-    # ---- what `VolatileTier` leaves to us --------------------------------------------------------------------------
+    # ---- what `VolatileTier` leaves to us
 
     def _check(self, instance: Instance, spec: Spec) -> None:
         self._is_there()
         given = sum([count for _, count in instance.slots])
-        outside = [first for first, count in instance.slots if first < 0 or first + count > self.slots]
+        outside = [
+            first for first, count in instance.slots if first < 0 or first + count > self.slots
+        ]
         if outside or given != spec.slots:
-            raise TierRefused(f"the blocks of {instance.copy} need {spec.slots} slots of {self.slots}, not {instance.slots}")
+            raise TierRefused(
+                f"the blocks of {instance.copy} need {spec.slots} slots of {self.slots}, not "
+                f"{instance.slots}"
+            )
 
     def _admit(self, instance: Instance, spec: Spec) -> None:
         self._where[instance.copy, instance.slots] = pieces_of(instance, spec)
@@ -229,7 +286,10 @@ class HbmTier(VolatileTier):
             del self._newest[spec.group]
 
     def _sums(self, holding: Holding) -> tuple[int, ...]:
-        """Also records device checksums for `read_into`. Other algorithms need the bytes on the host."""
+        """Also records device checksums for `read_into`.
+
+        Other algorithms need the bytes on the host.
+        """
         instance, spec = holding.instance, holding.spec
         if not spec.slots:
             return super()._sums(holding)
@@ -238,7 +298,9 @@ class HbmTier(VolatileTier):
             for pieces in filter(None, self._where[instance.copy, instance.slots]):
                 if (end := pieces[-1][1]) % SLOT_BYTES:
                     self._slab[end : _padded(end)].zero_()
-            sums = torch.empty(spec.slots, dtype=torch.int64, device="cpu", pin_memory=self._slab.is_cuda)
+            sums = torch.empty(
+                spec.slots, dtype=torch.int64, device="cpu", pin_memory=self._slab.is_cuda
+            )
             sums.copy_(torch.cat(list(map(self._slot_sums, runs))), non_blocking=True)
         found = _block_sums(sums, spec.sizes)
         if not holding.sealed:
@@ -277,7 +339,7 @@ class HbmTier(VolatileTier):
         if not self._lost:  # else the device may still be at work there
             self._slab = torch.empty(0, dtype=torch.uint8, device="cpu")
 
-    # ---- the device ------------------------------------------------------------------------------------------------
+    # ---- the device
 
     def _copy(self, way: _Way, pieces: Sequence[Piece], *, inward: bool) -> None:
         """Between pinned memory and the slab. Back when the device has let go of both."""
@@ -293,11 +355,15 @@ class HbmTier(VolatileTier):
         """Run the block's device work on the stream of `way`, and wait for it."""
         self._is_there()
         try:
-            with torch.inference_mode(), way.engine.current() if isinstance(way.engine, Stream) else nullcontext():
+            with (
+                torch.inference_mode(),
+                way.engine.current() if isinstance(way.engine, Stream) else nullcontext(),
+            ):
                 yield
                 self._await(way.engine.event())
         except RuntimeError as error:
-            # These two leave the device usable. Queued copies are harmless: later work on their stream runs after them.
+            # These two leave the device usable. Queued copies are harmless: later work on their
+            # stream runs after them.
             if isinstance(error, torch.OutOfMemoryError) or "captur" in _sentence(error).lower():
                 raise TierIo(f"the device is temporarily unavailable: {_sentence(error)}") from None
             self._lose(f"the device has failed: {_sentence(error)}")
@@ -305,7 +371,8 @@ class HbmTier(VolatileTier):
     def _await(self, event: Event) -> None:
         until, pause_s = time.monotonic() + self._lost_s, 2e-5
         while not event.query():
-            if time.monotonic() >= until and not event.query():  # this thread may have been the slow one
+            # This thread may have been the slow one.
+            if time.monotonic() >= until and not event.query():
                 self._lose(f"a device copy timed out after {self._lost_s} s")
             time.sleep(pause_s)
             pause_s = min(2 * pause_s, 1e-3)
@@ -327,7 +394,9 @@ def _padded(size: int) -> int:
 
 
 def _runs_in(slab: Any, instance: Instance) -> list[Any]:
-    return [slab[first * SLOT_BYTES : (first + count) * SLOT_BYTES] for first, count in instance.slots]
+    return [
+        slab[first * SLOT_BYTES : (first + count) * SLOT_BYTES] for first, count in instance.slots
+    ]
 
 
 def _blocks_in(slots: Any, sizes: Sequence[int]) -> list[Any]:
@@ -340,7 +409,10 @@ def _blocks_in(slots: Any, sizes: Sequence[int]) -> list[Any]:
 
 
 def _block_sums(slot_sums: Any, sizes: Sequence[int]) -> tuple[int, ...]:
-    sums, ends = slot_sums.numpy(), accumulate([_padded(size) // SLOT_BYTES for size in sizes], initial=0)
+    sums, ends = (
+        slot_sums.numpy(),
+        accumulate([_padded(size) // SLOT_BYTES for size in sizes], initial=0),
+    )
     return tuple([of_slot_sums(sums[start:end].tobytes()) for start, end in pairwise(ends)])
 
 

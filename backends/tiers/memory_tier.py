@@ -1,4 +1,6 @@
-"""Tiers in plain Python, for examples, simulations and tests: one that fails on command, and one that keeps no bytes."""
+"""Tiers in plain Python, for examples, simulations and tests: one that fails on command, and one
+that keeps no bytes.
+"""
 
 from __future__ import annotations
 
@@ -7,12 +9,12 @@ from typing import Any, Final
 
 from attrs import define
 
-from ...core.commands import Spec
-from ...core.effects import Instance
-from ...core.ids import CopyId, Runs
-from ...core.requests import Payload
-from ..tier import ScanReport, TierError, TierFull, TierIo, TierRefused, check_blocks
-from .volatile import Holding, VolatileTier
+from pinfold.backends.tier import ScanReport, TierError, TierFull, TierIo, TierRefused, check_blocks
+from pinfold.backends.tiers.volatile import Holding, VolatileTier
+from pinfold.core.commands import Spec
+from pinfold.core.effects import Instance
+from pinfold.core.ids import CopyId, Runs
+from pinfold.core.requests import Payload
 
 OPERATIONS: Final = ("write", "verify", "load", "release", "scan", "copies")
 
@@ -25,7 +27,8 @@ class _Fault:
 
 
 class MemoryTier(VolatileTier):
-    """A dictionary-backed tier with fault injection. Shared by several nodes in one process, it can act as a shared store.
+    """A dictionary-backed tier with fault injection. Shared by several nodes in one process, it can
+    act as a shared store.
 
     If `durable`, sealed data survives `crash`. A `capacity_bytes` of None means no limit.
 
@@ -49,10 +52,16 @@ class MemoryTier(VolatileTier):
     # -- faults --
 
     def fail(self, operation: str, error: TierError | None = None, times: int = 1) -> None:
-        """Make the next `times` calls of the method `operation` raise `error` without any effect."""
+        """Make the next `times` calls of the method `operation` raise `error` without any
+        effect.
+        """
         if operation not in OPERATIONS:
-            raise TierRefused(f"unknown operation {operation!r}: choose one of {', '.join(OPERATIONS)}")
-        self._faults.append(_Fault(operation, error or TierIo(f"{operation} failed (injected fault)"), times))
+            raise TierRefused(
+                f"unknown operation {operation!r}: choose one of {', '.join(OPERATIONS)}"
+            )
+        self._faults.append(
+            _Fault(operation, error or TierIo(f"{operation} failed (injected fault)"), times)
+        )
 
     def corrupt(self, copy: CopyId, block: int = 0) -> None:
         """Flip one stored bit of `block` in every instance of `copy`."""
@@ -73,7 +82,9 @@ class MemoryTier(VolatileTier):
         self.delayed = False
 
     def crash(self) -> None:
-        """Simulate a restart: drop unsealed data (all data unless durable) and clear injected faults."""
+        """Simulate a restart: drop unsealed data (all data unless durable) and clear injected
+        faults.
+        """
         for holding in list(self._held.values()):
             if not (self.durable and holding.sealed):
                 super().release(holding.instance)
@@ -88,7 +99,14 @@ class MemoryTier(VolatileTier):
 
     # -- the contract, with faults --
 
-    def write(self, instance: Instance, spec: Spec, blocks: Sequence[int], checksums: Sequence[int], data: Payload) -> None:
+    def write(
+        self,
+        instance: Instance,
+        spec: Spec,
+        blocks: Sequence[int],
+        checksums: Sequence[int],
+        data: Payload,
+    ) -> None:
         self._strike("write")
         super().write(instance, spec, blocks, checksums, data)
 
@@ -96,7 +114,9 @@ class MemoryTier(VolatileTier):
         self._strike("verify")
         return super().verify(instance, spec, manifest)
 
-    def load(self, instance: Instance, spec: Spec, blocks: Sequence[int]) -> tuple[tuple[int, ...], Payload]:
+    def load(
+        self, instance: Instance, spec: Spec, blocks: Sequence[int]
+    ) -> tuple[tuple[int, ...], Payload]:
         self._strike("load")
         return super().load(instance, spec, blocks)
 
@@ -115,9 +135,13 @@ class MemoryTier(VolatileTier):
     # -- keeping --
 
     def _admit(self, instance: Instance, spec: Spec) -> None:
-        if self.capacity_bytes is not None and self.used_bytes + spec.size_bytes > self.capacity_bytes:
+        if (
+            self.capacity_bytes is not None
+            and self.used_bytes + spec.size_bytes > self.capacity_bytes
+        ):
             raise TierFull(
-                f"{instance.copy} needs {spec.size_bytes} bytes; {self.used_bytes} of {self.capacity_bytes} are in use"
+                f"{instance.copy} needs {spec.size_bytes} bytes; {self.used_bytes} of "
+                f"{self.capacity_bytes} are in use"
             )
         self.used_bytes += spec.size_bytes
 
@@ -134,21 +158,35 @@ class MemoryTier(VolatileTier):
 
 
 class PhantomTier(VolatileTier):
-    """A tier that stores only checksums, for runs without payloads (`data == ()`). Manifests are the same as with data.
+    """A tier that stores only checksums, for runs without payloads (`data == ()`). Manifests are
+    the same as with data.
 
-    It trusts the writer's checksums, so it models capacity and ordering but cannot detect corruption.
+    It trusts the writer's checksums, so it models capacity and ordering but cannot detect
+    corruption.
     """
 
-    def write(self, instance: Instance, spec: Spec, blocks: Sequence[int], checksums: Sequence[int], data: Payload) -> None:
+    def write(
+        self,
+        instance: Instance,
+        spec: Spec,
+        blocks: Sequence[int],
+        checksums: Sequence[int],
+        data: Payload,
+    ) -> None:
         self._open()
         check_blocks(instance, spec, blocks)
         if len(blocks) != len(checksums):
-            raise TierRefused(f"a write to {instance.copy} has {len(blocks)} blocks and {len(checksums)} checksums")
+            raise TierRefused(
+                f"a write to {instance.copy} has {len(blocks)} blocks and {len(checksums)} "
+                "checksums"
+            )
         holding = self._holding_for(instance, spec)
         for block, announced in zip(blocks, checksums, strict=True):
             holding.checksums[block] = announced
 
-    def load(self, instance: Instance, spec: Spec, blocks: Sequence[int]) -> tuple[tuple[int, ...], Payload]:
+    def load(
+        self, instance: Instance, spec: Spec, blocks: Sequence[int]
+    ) -> tuple[tuple[int, ...], Payload]:
         holding = self._find_sealed(instance, spec, blocks)
         known = self._sums(holding)
         return tuple([known[block] for block in blocks]), ()

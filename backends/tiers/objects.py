@@ -1,4 +1,7 @@
-"""The `Files` port on an S3 bucket. An unpublished file is staged locally, and renaming it uploads it."""
+"""The `Files` port on an S3 bucket.
+
+An unpublished file is staged locally, and renaming it uploads it.
+"""
 
 from __future__ import annotations
 
@@ -13,9 +16,9 @@ from tempfile import SpooledTemporaryFile
 from threading import Thread
 from typing import IO, Final, TypeVar, cast
 
-from ..tier import TierCorrupt, TierIo, TierLost, TierRefused
-from .files import MARK_NAME, Files, mapping
-from .shared import Misconfigured
+from pinfold.backends.tier import TierCorrupt, TierIo, TierLost, TierRefused
+from pinfold.backends.tiers.files import MARK_NAME, Files, mapping
+from pinfold.backends.tiers.shared import Misconfigured
 
 try:
     from obstore.exceptions import BaseError
@@ -31,16 +34,27 @@ STAGED_BYTES: Final = 128 << 20
 """A larger object is staged in a temporary file instead of memory."""
 CAUSES: Final = {
     "NoSuchBucket": "the bucket does not exist: create it, or check its name and AWS_ENDPOINT_URL",
-    "InvalidAccessKeyId|SignatureDoesNotMatch|ExpiredToken|InvalidToken":
-        "the credentials were rejected: check AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
-    "AccessDenied": "access denied: the credentials must allow listing, reading, writing and deleting objects",
-    "AuthorizationHeaderMalformed|incorrectly configured region": "the bucket is in another region: set AWS_REGION",
-    "/latest/api/token": "no credentials found: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or attach a role",
-}  # fmt: skip
+    "InvalidAccessKeyId|SignatureDoesNotMatch|ExpiredToken|InvalidToken": (
+        "the credentials were rejected: check AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
+    ),
+    "AccessDenied": (
+        "access denied: the credentials must allow listing, reading, writing and deleting objects"
+    ),
+    "AuthorizationHeaderMalformed|incorrectly configured region": (
+        "the bucket is in another region: set AWS_REGION"
+    ),
+    "/latest/api/token": (
+        "no credentials found: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or attach a role"
+    ),
+}
 
 
-def parallel(function: Callable[[A], R], items: Sequence[A], timeout_s: float | None = None) -> Iterator[R]:
-    """`map` on daemon threads: unlike an executor's, they let the process exit while the bucket hangs. Raises TimeoutError."""
+def parallel(
+    function: Callable[[A], R], items: Sequence[A], timeout_s: float | None = None
+) -> Iterator[R]:
+    """`map` on daemon threads: unlike an executor's, they let the process exit while the bucket
+    hangs. Raises TimeoutError.
+    """
 
     def run(item: A, future: Future[R]) -> None:
         try:
@@ -58,7 +72,10 @@ def parallel(function: Callable[[A], R], items: Sequence[A], timeout_s: float | 
 
 
 class Objects(Files):
-    """The objects under `s3://bucket/prefix`. The endpoint and the credentials come from the environment."""
+    """The objects under `s3://bucket/prefix`.
+
+    The endpoint and the credentials come from the environment.
+    """
 
     def __init__(self, url: str) -> None:
         self.directory = url  # type: ignore[assignment]  # only messages use it
@@ -66,16 +83,25 @@ class Objects(Files):
         self.staged: dict[str, IO[bytes]] = {}
         bucket, _, prefix = url.removeprefix("s3://").partition("/")
         for name, value in os.environ.items():  # the library panics on these
-            if re.fullmatch("AWS_ENDPOINT(_URL(_S3)?)?", name) and not re.fullmatch(r"(?ai)https?://[\w.:/\[\]~%-]+", value):
-                raise Misconfigured(f"{name} must be http://HOST[:PORT] or https://HOST[:PORT], not {value!r}")
-            if re.fullmatch("AWS_.*(KEY|KEY_ID|REGION|SESSION_TOKEN)", name) and re.search(r"\s", value):
+            if re.fullmatch("AWS_ENDPOINT(_URL(_S3)?)?", name) and not re.fullmatch(
+                r"(?ai)https?://[\w.:/\[\]~%-]+", value
+            ):
+                raise Misconfigured(
+                    f"{name} must be http://HOST[:PORT] or https://HOST[:PORT], not {value!r}"
+                )
+            if re.fullmatch("AWS_.*(KEY|KEY_ID|REGION|SESSION_TOKEN)", name) and re.search(
+                r"\s", value
+            ):
                 raise Misconfigured(f"{name} contains a space or a line break: remove it")
         with self._request("opening"):
-            # S3 expects a quick retry after a sporadic 500 or 503. The library's default would retry for minutes.
+            # S3 expects a quick retry after a sporadic 500 or 503. The library's default would
+            # retry for minutes.
             self._s3 = S3Store(
-                bucket, prefix=prefix or None, client_options={"allow_http": True},
+                bucket,
+                prefix=prefix or None,
+                client_options={"allow_http": True},
                 retry_config={"max_retries": 2, "retry_timeout": timedelta(seconds=1)},
-            )  # fmt: skip
+            )
 
     @contextmanager
     def _request(self, verb: str, name: str = "") -> Iterator[None]:
@@ -91,7 +117,9 @@ class Objects(Files):
                 raise TierLost(f"{what}: no such object") from None
             if "InvalidRange" in text:
                 raise TierCorrupt(f"{what}: the object is truncated") from None
-            raise TierIo(f"{what}: {text[:500]}", definite=verb not in ("writing", "deleting")) from None
+            raise TierIo(
+                f"{what}: {text[:500]}", definite=verb not in ("writing", "deleting")
+            ) from None
 
     def marked(self) -> str:
         with suppress(TierLost), self._request("reading", MARK_NAME):
@@ -103,7 +131,10 @@ class Objects(Files):
 
     def _unmarked(self) -> TierIo:
         remedy = f"echo '{self.owner}' | aws s3 cp - '{self.directory}/{MARK_NAME}'"
-        return TierIo(f"{self.directory} has no ownership marker. Check the URL. To use the prefix as it is, run: {remedy}")
+        return TierIo(
+            f"{self.directory} has no ownership marker. Check the URL. To use the prefix as it "
+            f"is, run: {remedy}"
+        )
 
     def walk(self, prefix: str | None = None) -> Iterator[str]:
         yield from () if prefix else list(self.staged)
@@ -137,9 +168,12 @@ class Objects(Files):
             return file.read(length)
         data = bytearray(length)
 
-        def fill(at: int) -> None:  # in small pieces, because each thread's allocator retains its peak
+        # In small pieces, because each thread's allocator retains its peak.
+        def fill(at: int) -> None:
             end = min(at + RANGE_BYTES, length)
-            for piece in self._s3.get(name, options={"range": (offset + at, offset + end)}).stream(min_chunk_size=256 << 10):
+            for piece in self._s3.get(name, options={"range": (offset + at, offset + end)}).stream(
+                min_chunk_size=256 << 10
+            ):
                 memoryview(data)[at : at + len(piece)] = piece
                 at += len(piece)
             if at != end:

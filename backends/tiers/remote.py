@@ -1,31 +1,42 @@
-"""The remote store: a directory that all nodes share, with the SSD tier's file format. Object name = copy id."""
+"""The remote store: a directory that all nodes share, with the SSD tier's file format.
+
+Object name = copy id.
+"""
 
 from __future__ import annotations
 
 from pathlib import Path
 
-from ...core.effects import Instance
-from ...core.ids import CopyId
-from ..tier import TierFull, TierLost
-from . import fence
-from .files import Files
-from .filetier import parse_name
-from .shared import SharedStore
+from pinfold.backends.tier import TierFull, TierLost
+from pinfold.backends.tiers import fence
+from pinfold.backends.tiers.files import Files
+from pinfold.backends.tiers.filetier import parse_name
+from pinfold.backends.tiers.shared import SharedStore
+from pinfold.core.effects import Instance
+from pinfold.core.ids import CopyId
 
 
 class RemoteDirectoryStore(SharedStore):
-    """Objects in `directory`, which any number of processes use at once. Nothing is cached: others publish and delete.
+    """Objects in `directory`, which any number of processes use at once. Nothing is cached: others
+    publish and delete.
 
-    A copy id has one worker, so two writers of one object do not occur; should they, the second is refused. A worker that dies
-    leaves an unpublished object: nobody can read it, `copies` names it, and the steward releases it (rule 8). Opening and
-    scanning delete nothing: the unpublished objects of the living look the same.
+    A copy id has one worker, so two writers of one object do not occur; should they, the second is
+    refused. A worker that dies leaves an unpublished object: nobody can read it, `copies` names it,
+    and the steward releases it (rule 8). Opening and scanning delete nothing: the unpublished
+    objects of the living look the same.
 
-    `capacity_bytes` bounds the sum of lengths as listed when an object is begun. Processes that begin at the same instant may
-    pass it together. It only protects against a full disk; the account of space is the directory's reservations.
+    `capacity_bytes` bounds the sum of lengths as listed when an object is begun. Processes that
+    begin at the same instant may pass it together. It only protects against a full disk; the
+    account of space is the directory's reservations.
     """
 
     def __init__(
-        self, directory: Path, *, capacity_bytes: int | None = None, files: Files | None = None, compress: bool = False
+        self,
+        directory: Path,
+        *,
+        capacity_bytes: int | None = None,
+        files: Files | None = None,
+        compress: bool = False,
     ) -> None:
         super().__init__(Files(directory) if files is None else files, compress=compress)
         self.capacity_bytes = capacity_bytes
@@ -58,4 +69,6 @@ class RemoteDirectoryStore(SharedStore):
             return
         used_bytes = self.used_bytes
         if used_bytes + file_bytes > self.capacity_bytes:
-            raise TierFull(f"{copy} needs {file_bytes} bytes; {used_bytes} of {self.capacity_bytes} are in use")
+            raise TierFull(
+                f"{copy} needs {file_bytes} bytes; {used_bytes} of {self.capacity_bytes} are in use"
+            )

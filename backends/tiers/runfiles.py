@@ -1,8 +1,10 @@
-"""Block files that are written together share one *run file*: sequential writes, and one sync for all of them.
+"""Block files that are written together share one *run file*: sequential writes, and one sync for
+all of them.
 
-A run file is a concatenation of block files, each at a multiple of 4096 bytes. Publishing one makes a hard link to the run file,
-`COPY@OFFSET+LENGTH.blocks`. Removing it deletes the link and punches a hole. The folder is therefore the index, and no compaction
-is needed. To the tier above, each still looks like a file of its own.
+A run file is a concatenation of block files, each at a multiple of 4096 bytes. Publishing one makes
+a hard link to the run file, `COPY@OFFSET+LENGTH.blocks`. Removing it deletes the link and punches a
+hole. The folder is therefore the index, and no compaction is needed. To the tier above, each still
+looks like a file of its own.
 """
 
 from __future__ import annotations
@@ -18,9 +20,9 @@ from typing import Final
 
 from attrs import define, field
 
-from ..tier import TierError, TierIo
-from .blockfile import ALIGN_BYTES
-from .files import Files, mapping
+from pinfold.backends.tier import TierError, TierIo
+from pinfold.backends.tiers.blockfile import ALIGN_BYTES
+from pinfold.backends.tiers.files import Files, mapping
 
 _LINK: Final = re.compile(r"(c[\d.]+)@(\d+)\+(\d+)(\.blocks\d*)")
 _OPEN_RUN: Final = re.compile(r"run-[0-9a-f]{16}\.part")
@@ -41,12 +43,17 @@ class Extent:
 def parse_link(name: str) -> tuple[str, Extent] | None:
     """The name of the block file that a link stands for, and its place."""
     match = _LINK.fullmatch(name)
-    return None if match is None else (match[1] + match[4], Extent(name, int(match[2]), int(match[3])))
+    return (
+        None if match is None else (match[1] + match[4], Extent(name, int(match[2]), int(match[3])))
+    )
 
 
 @define
 class _Run:
-    """A run file with unpublished members. After a failed sync, a later one could succeed without the bytes being on disk."""
+    """A run file with unpublished members.
+
+    After a failed sync, a later one could succeed without the bytes being on disk.
+    """
 
     users: int = 1
     end: int = 0
@@ -60,7 +67,10 @@ class _Batch(threading.local):
 
 
 class RunFiles(Files):
-    """See the module. On a file system without hard links or holes, every block file stays a file of its own."""
+    """See the module.
+
+    On a file system without hard links or holes, every block file stays a file of its own.
+    """
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
@@ -71,9 +81,11 @@ class RunFiles(Files):
 
     @contextmanager
     def together(self, renames: dict[str, str]) -> Iterator[None]:
-        """Files that this thread creates in the block share a run file, and publishing is deferred to the end of the block.
+        """Files that this thread creates in the block share a run file, and publishing is deferred
+        to the end of the block.
 
-        `renames` collects what is to be published. If the end raises, the caller must remove those files.
+        `renames` collects what is to be published. If the end raises, the caller must remove those
+        files.
         """
         batch = self._batch
         batch.renames = renames
@@ -101,12 +113,24 @@ class RunFiles(Files):
                     super().remove(found)
 
     def names(self) -> list[str]:
-        found = {link[0] if (link := parse_link(name)) else name for name in super().names() if not _OPEN_RUN.fullmatch(name)}
-        return sorted(found.union([name for name, extent in self._extents.copy().items() if extent.file in self._runs]))
+        found = {
+            link[0] if (link := parse_link(name)) else name
+            for name in super().names()
+            if not _OPEN_RUN.fullmatch(name)
+        }
+        return sorted(
+            found.union(
+                [name for name, extent in self._extents.copy().items() if extent.file in self._runs]
+            )
+        )
 
     def size(self, name: str) -> int:
         extent = self._extents.get(name)
-        return super().size(name) if extent is None else min(extent.length, super().size(extent.file) - extent.offset)
+        return (
+            super().size(name)
+            if extent is None
+            else min(extent.length, super().size(extent.file) - extent.offset)
+        )
 
     def exists(self, name: str) -> bool:
         return super().exists(self._file(name))
@@ -180,7 +204,8 @@ class RunFiles(Files):
             with mapping(f"deleting {name}"):
                 try:
                     with open(self._path(extent.file), "r+b", buffering=0) as file:
-                        super().remove(extent.file)  # first, so that a crash never leaves a name without its bytes
+                        # First, so that a crash never leaves a name without its bytes.
+                        super().remove(extent.file)
                         _punch(file.fileno(), extent)
                 except FileNotFoundError:
                     self.vouch()

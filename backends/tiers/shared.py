@@ -1,4 +1,6 @@
-"""What folders and buckets have in common as shared stores: paged listings, scrubbing and compression."""
+"""What folders and buckets have in common as shared stores: paged listings, scrubbing and
+compression.
+"""
 
 from __future__ import annotations
 
@@ -12,14 +14,22 @@ from typing import Final
 
 from attrs import evolve
 
-from ...core.commands import Spec
-from ...core.effects import Instance
-from ...core.ids import CopyId, Tier
-from ..tier import ByteTier, Found, TierCorrupt, TierError, TierIo, TierLost, TierRefused
-from . import fence
-from .blockfile import Geometry, geometry
-from .files import Files
-from .filetier import FileTier, Writing, parse_name
+from pinfold.backends.tier import (
+    ByteTier,
+    Found,
+    TierCorrupt,
+    TierError,
+    TierIo,
+    TierLost,
+    TierRefused,
+)
+from pinfold.backends.tiers import fence
+from pinfold.backends.tiers.blockfile import Geometry, geometry
+from pinfold.backends.tiers.files import Files
+from pinfold.backends.tiers.filetier import FileTier, Writing, parse_name
+from pinfold.core.commands import Spec
+from pinfold.core.effects import Instance
+from pinfold.core.ids import CopyId, Tier
 
 PAGE_NAMES: Final = 2_000
 SCRUB_S: Final = 2.0
@@ -47,16 +57,22 @@ class SharedStore(FileTier):
         self.scrub_ms = 0
         self.on_corrupt: Callable[[str], object] = str
         self._cursor: tuple[int, list[str], Iterator[str]] | None = None
-        self._passes_ms = (int(time() * 1_000),) * 2  # when the previous and the current listing began
+        # When the previous and the current listing began.
+        self._passes_ms = (int(time() * 1_000),) * 2
         self._due: dict[CopyId, None] = {}
 
     def check(self, timeout_s: float = 0, *, write: bool = False) -> str:
-        """Test access and return the ownership marker. Raises Misconfigured, or TierIo if the store is unreachable."""
+        """Test access and return the ownership marker.
+
+        Raises Misconfigured, or TierIo if the store is unreachable.
+        """
         return self._files.marked()
 
     def page(self, number: int, sought: Sequence[CopyId]) -> tuple[int, bool, tuple[CopyId, ...]]:
-        """One page of `copies`: its number, whether more follow, and the IDs. Any number but that of the current or the next
-        page starts a new listing, and so does 1."""
+        """One page of `copies`: its number, whether more follow, and the IDs.
+
+        Any number but that of the current or the next page starts a new listing, and so does 1.
+        """
         self._open()
         cursor, self._cursor = self._cursor, None  # a failure ends the listing
         if cursor is None or number == 1 or number - cursor[0] not in (0, 1):
@@ -78,7 +94,9 @@ class SharedStore(FileTier):
         return (header_of(self, copy) for copy in copies)
 
     def _schedule(self, copies: list[CopyId]) -> None:
-        """An object's ID fixes its time within the scrub interval, so the load is even and a restart needs no saved position."""
+        """An object's ID fixes its time within the scrub interval, so the load is even and a
+        restart needs no saved position.
+        """
         since, until = self._passes_ms
         for copy in copies if self.scrub_ms and len(self._due) < PAGE_NAMES else ():
             phase = zlib.crc32(str(copy).encode()) * self.scrub_ms >> 32
@@ -86,7 +104,10 @@ class SharedStore(FileTier):
                 self._due[copy] = None
 
     def scrub(self) -> None:
-        """Verify objects that are due, and delete those that are corrupt in two reads. The next listing reports their loss."""
+        """Verify objects that are due, and delete those that are corrupt in two reads.
+
+        The next listing reports their loss.
+        """
         deadline = monotonic() + SCRUB_S
         while self._due and monotonic() < deadline:
             del self._due[copy := next(iter(self._due))]
@@ -112,28 +133,39 @@ class SharedStore(FileTier):
     def _geometry(self, copy: CopyId, spec: Spec) -> Geometry:
         return geometry(copy, spec, compressed=self._compress)
 
-    def _write_run(self, name: str, writing: Writing, run: list[int], views: list[memoryview]) -> None:
+    def _write_run(
+        self, name: str, writing: Writing, run: list[int], views: list[memoryview]
+    ) -> None:
         where = writing.geometry
         if not where.lengths:
             super()._write_run(name, writing, run, views)
             return
-        from .compression import compress
+        from pinfold.backends.tiers.compression import compress
 
         offsets, lengths, end = list(where.offsets), list(where.lengths), where.file_bytes
         self._files.write(name, end, views := compress(views))
         for block, view in zip(run, views, strict=True):
             offsets[block], lengths[block], end = end, len(view), end + len(view)
-        writing.geometry = evolve(where, offsets=tuple(offsets), lengths=tuple(lengths), file_bytes=end)
+        writing.geometry = evolve(
+            where, offsets=tuple(offsets), lengths=tuple(lengths), file_bytes=end
+        )
 
-    def _read_blocks(self, name: str, where: Geometry, sizes: Sequence[int], blocks: Sequence[int]) -> Iterator[memoryview]:
+    def _read_blocks(
+        self, name: str, where: Geometry, sizes: Sequence[int], blocks: Sequence[int]
+    ) -> Iterator[memoryview]:
         if not where.lengths:
             yield from super()._read_blocks(name, where, sizes, blocks)
             return
-        from .compression import decompress
+        from pinfold.backends.tiers.compression import decompress
 
         ends = [where.offsets[block] + where.lengths[block] for block in blocks]
-        starts = [at for at, block in enumerate(blocks) if not at or where.offsets[block] != ends[at - 1]]
-        for start, stop in zip(starts, [*starts[1:], None], strict=False):  # blocks are stored in order of arrival
+        starts = [
+            at for at, block in enumerate(blocks) if not at or where.offsets[block] != ends[at - 1]
+        ]
+        # Blocks are stored in order of arrival.
+        for start, stop in zip(starts, [*starts[1:], None], strict=False):
             run = blocks[start:stop]
-            for block, view in zip(run, super()._read_blocks(name, where, where.lengths, run), strict=True):
+            for block, view in zip(
+                run, super()._read_blocks(name, where, where.lengths, run), strict=True
+            ):
                 yield view if len(view) == sizes[block] else decompress(name, view, sizes[block])

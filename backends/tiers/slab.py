@@ -1,15 +1,19 @@
-"""Memory of a node that processes on the same machine may read by themselves: no message, no guard, one copy.
+"""Memory of a node that processes on the same machine may read by themselves: no message, no guard,
+one copy.
 
-    owner:   publish(instance, ...)   when it is sealed      withdraw(instance)   before its room is used again
-    reader:  find(group) -> Entry, copy its bytes out of the room, then `holds(entry)`: were they there all the time?
+    owner:   publish(instance, ...)   when it is sealed      withdraw(instance)   before its room is
+             used again
+    reader:  find(group) -> Entry, copy its bytes out of the room, then `holds(entry)`: were they
+             there all the time?
 
-Rows say what lies in the room: one for each piece of a block whose bytes lie together, a chain for each instance. The first
-row of a chain bears a stamp that no other instance ever has, written last and wiped first. So a reader who finds the same stamp
-before and after has read nothing that came later. It compares checksums all the same. `index` finds the first row by group;
-what finds no place there (one in a million) is read by message, as from any other machine.
+Rows say what lies in the room: one for each piece of a block whose bytes lie together, a chain for
+each instance. The first row of a chain bears a stamp that no other instance ever has, written last
+and wiped first. So a reader who finds the same stamp before and after has read nothing that came
+later. It compares checksums all the same. `index` finds the first row by group; what finds no place
+there (one in a million) is read by message, as from any other machine.
 
-The owner's mapping can be written, a reader's can't: a mistake there harms nobody. Another process of the same user could open
-the memory for writing if it wanted to. Standard library only.
+The owner's mapping can be written, a reader's can't: a mistake there harms nobody. Another process
+of the same user could open the memory for writing if it wanted to. Standard library only.
 """
 
 from __future__ import annotations
@@ -23,18 +27,22 @@ from typing import Final
 
 from attrs import define
 
-from ...core.commands import Spec
-from ...core.effects import Instance
-from ...core.ids import SLOT_BYTES, CopyId, GroupId, NodeName, Runs
-from ..checksums import NAMES
+from pinfold.backends.checksums import NAMES
+from pinfold.core.commands import Spec
+from pinfold.core.effects import Instance
+from pinfold.core.ids import SLOT_BYTES, CopyId, GroupId, NodeName, Runs
 
 _MAGIC: Final = b"pinslab2"
 _HEAD: Final = struct.Struct("<8s2Q64p")
 """Magic; slots, size of the index, name of the node."""
 _FIRST: Final = struct.Struct("<4Q2I16s16s")
-"""Of an instance: stamp; shard, revision and ordinal of its copy; number of pieces; checksum's name; group; manifest."""
+"""Of an instance: stamp; shard, revision and ordinal of its copy; number of pieces; checksum's
+name; group; manifest.
+"""
 _PIECE: Final = struct.Struct("<4Q")
-"""Where it begins in the room, and its size; the checksum of its block if that ends here, else `_GOES_ON`; the next row."""
+"""Where it begins in the room, and its size; the checksum of its block if that ends here, else
+`_GOES_ON`; the next row.
+"""
 _PIECE_AT: Final = 96
 _ROW_BYTES: Final = 128
 _GOES_ON: Final = 2**64 - 1
@@ -72,7 +80,9 @@ class Slab:
         view = memoryview(memory)
         magic, self.slots, size, name = _HEAD.unpack_from(view)
         if magic != _MAGIC:
-            raise ValueError("the shared memory layout is incompatible with this version of pinfold")
+            raise ValueError(
+                "the shared memory layout is incompatible with this version of pinfold"
+            )
         self.node = NodeName(name.decode())
         rows, index, room = _offsets(self.slots, size)
         self._rows = view[rows:index]
@@ -86,12 +96,20 @@ class Slab:
         self._free_rows: list[int] = []
         self._chains: dict[tuple[CopyId, Runs], tuple[GroupId, list[int]]] = {}
 
-    # ---- the owner -----------------------------------------------------------------------------------------
+    # ---- the owner
 
     def publish(
-        self, instance: Instance, spec: Spec, manifest: bytes, checksums: Sequence[int], blocks: Sequence[Pieces]
+        self,
+        instance: Instance,
+        spec: Spec,
+        manifest: bytes,
+        checksums: Sequence[int],
+        blocks: Sequence[Pieces],
     ) -> None:
-        """Show a sealed instance to readers. One without blocks, or whose group has no usual id, is not shown."""
+        """Show a sealed instance to readers.
+
+        One without blocks, or whose group has no usual id, is not shown.
+        """
         if not all(blocks) or not blocks or len(spec.group) != 16 or spec.checksum not in NAMES:
             return
         told = [
@@ -104,7 +122,9 @@ class Slab:
             _PIECE.pack_into(self._rows, row * _ROW_BYTES + _PIECE_AT, *piece, after)
         first = rows[0]
         name = NAMES.index(spec.checksum)
-        _FIRST.pack_into(self._rows, first * _ROW_BYTES, 0, *instance.copy, len(rows), name, spec.group, manifest)
+        _FIRST.pack_into(
+            self._rows, first * _ROW_BYTES, 0, *instance.copy, len(rows), name, spec.group, manifest
+        )
         self._stamps[first * _ROW_BYTES // 8] = self._next
         self._next += 1
         self._chains[instance.copy, instance.slots] = spec.group, rows
@@ -130,7 +150,7 @@ class Slab:
         self._used_rows += 1
         return self._used_rows - 1
 
-    # ---- a reader ------------------------------------------------------------------------------------------
+    # ---- a reader
 
     def find(self, group: GroupId) -> Entry | None:
         """The newest copy of `group` that is here and sealed."""
@@ -147,7 +167,9 @@ class Slab:
         return bool(self._stamps[entry.first * _ROW_BYTES // 8] == entry.stamp)
 
     def _entry(self, first: int, group: GroupId) -> Entry | None:
-        stamp, shard, revision, ordinal, count, name, owner, manifest = _FIRST.unpack_from(self._rows, first * _ROW_BYTES)
+        stamp, shard, revision, ordinal, count, name, owner, manifest = _FIRST.unpack_from(
+            self._rows, first * _ROW_BYTES
+        )
         if not stamp or owner != group:
             return None
         blocks: list[Pieces] = []
@@ -155,7 +177,9 @@ class Slab:
         pieces: list[Piece] = []
         row, end = first, len(self.room)
         for _ in range(count):
-            start, size, checksum, row = _PIECE.unpack_from(self._rows, row * _ROW_BYTES + _PIECE_AT)
+            start, size, checksum, row = _PIECE.unpack_from(
+                self._rows, row * _ROW_BYTES + _PIECE_AT
+            )
             if start + size > end or row >= self.slots:
                 return None  # changed while it was read
             pieces.append((start, start + size))
@@ -166,7 +190,9 @@ class Slab:
         if not blocks:
             return None  # changed, too: a larger block begins here now
         copy = CopyId(shard, revision, ordinal)
-        return Entry(first, stamp, copy, group, manifest, NAMES[name], tuple(checksums), tuple(blocks))
+        return Entry(
+            first, stamp, copy, group, manifest, NAMES[name], tuple(checksums), tuple(blocks)
+        )
 
     def _places(self, group: GroupId) -> range:
         start = int.from_bytes(group[-8:], "little") & self._mask
@@ -196,8 +222,11 @@ def make(slots: int, node: NodeName) -> tuple[Slab, int]:
 
 
 def _memory_file() -> int:
-    """A file that is nowhere but in memory. Pythons that are built for very old systems, such as conda-forge's, have no word for
-    it, though the system has one. Raises OSError."""
+    """A file that is nowhere but in memory.
+
+    Pythons that are built for very old systems, such as conda-forge's, have no word for it, though
+    the system has one. Raises OSError.
+    """
     if hasattr(os, "memfd_create"):
         return os.memfd_create("pinfold", os.MFD_CLOEXEC)
     descriptor = int(ctypes.CDLL(None, use_errno=True).memfd_create(b"pinfold", _MFD_CLOEXEC))
@@ -207,7 +236,7 @@ def _memory_file() -> int:
     return descriptor
 
 
-# ---- where blocks lie ----------------------------------------------------------------------------------------
+# ---- where blocks lie
 
 
 def pieces_of(instance: Instance, spec: Spec) -> tuple[Pieces, ...]:

@@ -1,4 +1,6 @@
-"""The SSD tier: a directory that one process has to itself, each group contiguous (formats: `blockfile.py`, `runfiles.py`)."""
+"""The SSD tier: a directory that one process has to itself, each group contiguous (formats:
+`blockfile.py`, `runfiles.py`).
+"""
 
 from __future__ import annotations
 
@@ -9,31 +11,39 @@ from typing import Final
 
 from attrs import evolve
 
-from ...core.effects import Instance
-from ...core.ids import CopyId, Tier
-from ..tier import ScanReport, TierError, TierFull, TierIo, TierRefused
-from .blockfile import Header
-from .files import Files
-from .filetier import FileTier, parse_name
-from .runfiles import RunFiles
+from pinfold.backends.tier import ScanReport, TierError, TierFull, TierIo, TierRefused
+from pinfold.backends.tiers.blockfile import Header
+from pinfold.backends.tiers.files import Files
+from pinfold.backends.tiers.filetier import FileTier, parse_name
+from pinfold.backends.tiers.runfiles import RunFiles
+from pinfold.core.effects import Instance
+from pinfold.core.ids import CopyId, Tier
 
 LOCK_NAME: Final = "lock"
 
 
 class SsdTier(FileTier):
-    """Bytes that survive their process. Opening takes the directory's lock and deletes unpublished files: their writer is dead.
+    """Bytes that survive their process. Opening takes the directory's lock and deletes unpublished
+    files: their writer is dead.
 
-    `capacity_bytes` bounds the sum of file lengths; None leaves it to the disk. A copy's length is its blocks plus a header
-    of 4096 bytes or a little more: `blockfile.geometry(copy, spec).file_bytes` is exact. Raises TierRefused when another
-    process has the directory, TierIo when it can't be used. `claimed` False: somebody will `claim` the directory, and before
-    that no copy is deleted, because it may be another's.
+    `capacity_bytes` bounds the sum of file lengths; None leaves it to the disk. A copy's length is
+    its blocks plus a header of 4096 bytes or a little more:
+    `blockfile.geometry(copy, spec).file_bytes` is exact. Raises TierRefused when another process
+    has the directory, TierIo when it can't be used. `claimed` False: somebody will `claim` the
+    directory, and before that no copy is deleted, because it may be another's.
 
-    Headers of published copies are kept in memory; the bytes are read, and verified, at every load. Reads go through the
-    page cache, so verification before publishing proves what the kernel has, and the fsync that follows is what the disk says.
+    Headers of published copies are kept in memory; the bytes are read, and verified, at every load.
+    Reads go through the page cache, so verification before publishing proves what the kernel has,
+    and the fsync that follows is what the disk says.
     """
 
     def __init__(
-        self, directory: Path, *, capacity_bytes: int | None = None, files: Files | None = None, claimed: bool = True
+        self,
+        directory: Path,
+        *,
+        capacity_bytes: int | None = None,
+        files: Files | None = None,
+        claimed: bool = True,
     ) -> None:
         super().__init__(RunFiles(directory) if files is None else files)
         self._claimed = claimed
@@ -61,16 +71,26 @@ class SsdTier(FileTier):
 
     def release(self, instance: Instance) -> None:
         if not self._claimed:
-            raise TierIo(f"cannot release {instance.copy} until the owner of {self._files.directory} is verified")
+            raise TierIo(
+                f"cannot release {instance.copy} until the owner of {self._files.directory} is "
+                "verified"
+            )
         super().release(instance)
 
     @contextmanager
     def together(self) -> Iterator[None]:
-        """Copies that this thread writes and verifies in the block share one file and one sync. They are durable only when the
-        block ends. If that raises a `TierError`, they have been released."""
+        """Copies that this thread writes and verifies in the block share one file and one sync.
+
+        They are durable only when the block ends. If that raises a `TierError`, they have been
+        released.
+        """
         renames: dict[str, str] = {}
         try:
-            with self._files.together(renames) if isinstance(self._files, RunFiles) else nullcontext():
+            with (
+                self._files.together(renames)
+                if isinstance(self._files, RunFiles)
+                else nullcontext()
+            ):
                 yield
         except TierError:
             for copy, _ in filter(None, map(parse_name, renames)):
@@ -84,7 +104,8 @@ class SsdTier(FileTier):
             if parsed is None:
                 continue
             copy, published = parsed
-            with suppress(TierIo, TierRefused):  # one bad name is no reason to do without the others; the scan tells it
+            # One bad name is no reason to do without the others; the scan tells it.
+            with suppress(TierIo, TierRefused):
                 size = self._files.size(name)
                 if published:
                     self._sizes[copy] = size
@@ -98,8 +119,14 @@ class SsdTier(FileTier):
 
     def _admit(self, copy: CopyId, file_bytes: int) -> None:
         with self._lock:
-            if self.capacity_bytes is not None and self.used_bytes + file_bytes > self.capacity_bytes:
-                raise TierFull(f"{copy} needs {file_bytes} bytes; {self.used_bytes} of {self.capacity_bytes} are in use")
+            if (
+                self.capacity_bytes is not None
+                and self.used_bytes + file_bytes > self.capacity_bytes
+            ):
+                raise TierFull(
+                    f"{copy} needs {file_bytes} bytes; {self.used_bytes} of {self.capacity_bytes} "
+                    "are in use"
+                )
             self._sizes[copy] = file_bytes
             self.used_bytes += file_bytes
 

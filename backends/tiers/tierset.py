@@ -1,4 +1,7 @@
-"""How each kind of storage I/O is done on the tiers of a node. `bytework.py` decides when, and in which thread."""
+"""How each kind of storage I/O is done on the tiers of a node.
+
+`bytework.py` decides when, and in which thread.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,11 @@ from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
 from typing import Any, Final
 
-from ...core.effects import (
+from pinfold.backends.tier import ByteTier, TierCorrupt, TierError, TierLost, TierRefused, runs
+from pinfold.backends.tiers.fence import FencedStore
+from pinfold.backends.tiers.shared import SharedStore, header_of
+from pinfold.backends.tiers.volatile import VolatileTier
+from pinfold.core.effects import (
     CloneInstance,
     Instance,
     ListStore,
@@ -16,7 +23,7 @@ from ...core.effects import (
     Transfer,
     VerifyInstance,
 )
-from ...core.events import (
+from pinfold.core.events import (
     BlocksLoaded,
     BlocksStored,
     Completion,
@@ -26,19 +33,17 @@ from ...core.events import (
     StoreListed,
     WorkFailed,
 )
-from ...core.ids import NO_COPY, CopyId, NodeName, Tier, manifest_hash
-from ...core.reports import Condition, InventoryEntry
-from ..tier import ByteTier, TierCorrupt, TierError, TierLost, TierRefused, runs
-from .fence import FencedStore
-from .shared import SharedStore, header_of
-from .volatile import VolatileTier
+from pinfold.core.ids import NO_COPY, CopyId, NodeName, Tier, manifest_hash
+from pinfold.core.reports import Condition, InventoryEntry
 
 CLONE_BYTES_MAX: Final = 8 << 20
 """A clone goes through memory in pieces of at most this size (or one block)."""
 
 
 class TierSet:
-    """The tiers of a node and the stores that it can reach, and how each kind of work is done on them."""
+    """The tiers of a node and the stores that it can reach, and how each kind of work is done on
+    them.
+    """
 
     def __init__(self, tiers: Mapping[Tier, ByteTier], stores: Mapping[NodeName, ByteTier]) -> None:
         self.tiers = dict(tiers)
@@ -55,7 +60,9 @@ class TierSet:
         """The tiers that `work` uses and this node has."""
         if isinstance(work, ListStore):
             return [self.stores[work.store]] if work.store in self.stores else []
-        instances = [work.source, work.target] if isinstance(work, CloneInstance) else [work.instance]
+        instances = (
+            [work.source, work.target] if isinstance(work, CloneInstance) else [work.instance]
+        )
         found = [self.stores.get(i.place) if i.place else self.tiers.get(i.tier) for i in instances]
         return [tier for tier in found if tier is not None]
 
@@ -67,13 +74,19 @@ class TierSet:
             return WorkFailed(work.job, subject(work), error.reason, str(error))
 
     def run_together(self, works: Sequence[Transfer]) -> list[Completion]:
-        """As `run` for each. Several must all change the SSD tier, which then syncs at most once for them."""
+        """As `run` for each.
+
+        Several must all change the SSD tier, which then syncs at most once for them.
+        """
         ssd: Any = self.tiers.get(Tier.SSD)
         try:
             with ssd.together() if len(works) > 1 else nullcontext():
                 return [self.run(work) for work in works]
         except TierError as error:
-            return [WorkFailed(work.job, subject(work), _of_target(error).reason, str(error)) for work in works]
+            return [
+                WorkFailed(work.job, subject(work), _of_target(error).reason, str(error))
+                for work in works
+            ]
 
     def _do(self, work: Transfer) -> Completion:
         if isinstance(work, StoreBlocks):
@@ -81,11 +94,14 @@ class TierSet:
             tier.write(work.instance, work.spec, work.blocks, work.checksums, work.data)
             return BlocksStored(work.job, work.instance.copy)
         if isinstance(work, LoadBlocks):
-            checksums, data = self.tier_of(work.instance).load(work.instance, work.spec, work.blocks)
+            checksums, data = self.tier_of(work.instance).load(
+                work.instance, work.spec, work.blocks
+            )
             return BlocksLoaded(work.job, work.instance.copy, checksums, data)
         if isinstance(work, VerifyInstance):
             found = self.tier_of(work.instance).verify(work.instance, work.spec, work.manifest)
-            if found != work.manifest:  # the tier should have said so; look twice before anyone is told (COPY-1)
+            # The tier should have said so; look twice before anyone is told (COPY-1).
+            if found != work.manifest:
                 raise TierCorrupt(f"{work.instance.copy} does not match its manifest")
             return InstanceVerified(work.job, work.instance.copy, found)
         if isinstance(work, CloneInstance):
@@ -103,15 +119,20 @@ class TierSet:
         if work.fence is not None and isinstance(store, FencedStore):
             store.fence(*work.fence)
         if not (work.page and isinstance(store, SharedStore)):
-            return StoreListed(work.job, work.store, store.copies(work.sought), _whole(store, work.sought))
+            return StoreListed(
+                work.job, work.store, store.copies(work.sought), _whole(store, work.sought)
+            )
         if work.fence is None:
             store.scrub()
         page, more, objects = store.page(work.page, work.sought)
         return StoreListed(work.job, work.store, objects, _whole(store, work.sought), page, more)
 
     def _clone(self, work: CloneInstance) -> InstanceCloned:
-        """Source to target in pieces, then verify the target. CORRUPT and LOST speak of the source alone: a target that does
-        not turn out well is FAILED or NO_SPACE, and is released here if this clone began it."""
+        """Source to target in pieces, then verify the target.
+
+        CORRUPT and LOST speak of the source alone: a target that does not turn out well is FAILED
+        or NO_SPACE, and is released here if this clone began it.
+        """
         source, target, spec = self.tier_of(work.source), self.tier_of(work.target), work.spec
         load = source.peek if isinstance(source, VolatileTier) else source.load
         piece = source.run_bytes if isinstance(source, SharedStore) else CLONE_BYTES_MAX
@@ -124,12 +145,15 @@ class TierSet:
                 try:
                     target.write(work.target, spec, run, sums, data)
                 except TierError as error:
-                    # A refusal of the first piece may be about a target that was sealed before: not ours to release.
+                    # A refusal of the first piece may be about a target that was sealed before: not
+                    # ours to release.
                     begun = begun or not isinstance(error, TierRefused)
                     raise _of_target(error) from error
                 begun = True
             if manifest_hash(spec.checksum, spec.sizes, tuple(checksums)) != work.manifest:
-                raise TierCorrupt(f"{work.source.copy} does not match the manifest of the requested clone")
+                raise TierCorrupt(
+                    f"{work.source.copy} does not match the manifest of the requested clone"
+                )
             try:
                 found = target.verify(work.target, spec, work.manifest)
                 if found != work.manifest:
@@ -140,7 +164,9 @@ class TierSet:
             if begun:
                 self._give_up(target, work.target, error)
             raise
-        return InstanceCloned(work.job, work.target.copy, found, tuple(checksums) if work.source.place else ())
+        return InstanceCloned(
+            work.job, work.target.copy, found, tuple(checksums) if work.source.place else ()
+        )
 
     def _give_up(self, target: ByteTier, instance: Instance, cause: TierError) -> None:
         try:
@@ -150,16 +176,32 @@ class TierSet:
 
 
 def _whole(store: ByteTier, sought: Sequence[CopyId]) -> tuple[InventoryEntry, ...]:
-    """What the objects of `sought` say of themselves. Their bytes are compared when they are read."""
-    headers = store.adoptable(sought) if isinstance(store, SharedStore) else [header_of(store, copy) for copy in sought]
+    """What the objects of `sought` say of themselves. Their bytes are compared when they are
+    read.
+    """
+    headers = (
+        store.adoptable(sought)
+        if isinstance(store, SharedStore)
+        else [header_of(store, copy) for copy in sought]
+    )
     return tuple(
-        InventoryEntry(found.copy, Condition.VERIFIED, found.manifest, Tier.REMOTE_SSD, len(found.spec.sizes), found.spec)
-        for found in headers if found
-    )  # fmt: skip
+        InventoryEntry(
+            found.copy,
+            Condition.VERIFIED,
+            found.manifest,
+            Tier.REMOTE_SSD,
+            len(found.spec.sizes),
+            found.spec,
+        )
+        for found in headers
+        if found
+    )
 
 
 def _of_target(error: TierError) -> TierError:
-    """The same failure, as the target's: its own corruption or loss must not be taken for the source's."""
+    """The same failure, as the target's: its own corruption or loss must not be taken for the
+    source's.
+    """
     if isinstance(error, TierCorrupt | TierLost):
         return TierError(f"at the target: {error}", definite=error.definite)
     return error
@@ -173,7 +215,9 @@ def subject(work: Transfer) -> CopyId:
 
 
 def copies_of(work: Transfer) -> set[CopyId]:
-    """The copies that `work` touches: work about one copy is done in the order of its submission."""
+    """The copies that `work` touches: work about one copy is done in the order of its
+    submission.
+    """
     if isinstance(work, ListStore):
         return set()
     if isinstance(work, CloneInstance):

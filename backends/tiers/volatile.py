@@ -1,4 +1,7 @@
-"""What the tiers in memory share: a table of instances, sealing, and verified reads. How bytes are kept is left to them."""
+"""What the tiers in memory share: a table of instances, sealing, and verified reads.
+
+How bytes are kept is left to them.
+"""
 
 from __future__ import annotations
 
@@ -8,12 +11,8 @@ from typing import Any
 
 from attrs import define
 
-from ...core.commands import Spec
-from ...core.effects import Instance
-from ...core.ids import CopyId, Runs, manifest_hash
-from ...core.requests import Payload
-from ..checksums import checksum
-from ..tier import (
+from pinfold.backends.checksums import checksum
+from pinfold.backends.tier import (
     Found,
     ScanReport,
     SlotLedger,
@@ -26,11 +25,18 @@ from ..tier import (
     name_blocks,
     same_bytes,
 )
+from pinfold.core.commands import Spec
+from pinfold.core.effects import Instance
+from pinfold.core.ids import CopyId, Runs, manifest_hash
+from pinfold.core.requests import Payload
 
 
 @define(eq=False)
 class Holding:
-    """What a tier knows of one instance. `checksums` are the writer's words until it is sealed, then those of the bytes."""
+    """What a tier knows of one instance.
+
+    `checksums` are the writer's words until it is sealed, then those of the bytes.
+    """
 
     instance: Instance
     spec: Spec
@@ -40,9 +46,11 @@ class Holding:
 
 
 class VolatileTier:
-    """A `ByteTier` whose instances end with the process. Subclasses say how one block is put, seen and copied out.
+    """A `ByteTier` whose instances end with the process. Subclasses say how one block is put, seen
+    and copied out.
 
-    Instances are known by copy id *and* slots: a late release that names slots which the copy no longer has finds nothing.
+    Instances are known by copy id *and* slots: a late release that names slots which the copy no
+    longer has finds nothing.
     """
 
     def __init__(self) -> None:
@@ -57,7 +65,10 @@ class VolatileTier:
         """Raise TierRefused if this instance could never be kept here."""
 
     def _admit(self, instance: Instance, spec: Spec) -> None:
-        """Make room for a new instance, or raise TierFull. Called with the lock held, once per instance."""
+        """Make room for a new instance, or raise TierFull.
+
+        Called with the lock held, once per instance.
+        """
 
     def _put(self, instance: Instance, block: int, view: memoryview) -> None:
         """Keep a copy of the block's bytes."""
@@ -69,7 +80,12 @@ class VolatileTier:
 
     def _take(self, instance: Instance, blocks: Sequence[int], sizes: Sequence[int]) -> Payload:
         """Copies of the bytes of some blocks."""
-        return tuple([bytes(self._see(instance, block, size)) for block, size in zip(blocks, sizes, strict=True)])
+        return tuple(
+            [
+                bytes(self._see(instance, block, size))
+                for block, size in zip(blocks, sizes, strict=True)
+            ]
+        )
 
     def _sealed(self, holding: Holding) -> None:
         """It can be read from now on. Called with the lock held, once per instance."""
@@ -79,7 +95,14 @@ class VolatileTier:
 
     # -- the contract --
 
-    def write(self, instance: Instance, spec: Spec, blocks: Sequence[int], checksums: Sequence[int], data: Payload) -> None:
+    def write(
+        self,
+        instance: Instance,
+        spec: Spec,
+        blocks: Sequence[int],
+        checksums: Sequence[int],
+        data: Payload,
+    ) -> None:
         self._open()
         views = check_write(instance, spec, blocks, checksums, data)
         checksum(spec.checksum)  # an unknown algorithm is refused now, not when all bytes have come
@@ -98,7 +121,10 @@ class VolatileTier:
         found = manifest_hash(spec.checksum, spec.sizes, actual)
         if found != manifest:
             wrong = differing(range(len(actual)), holding.checksums, actual)
-            raise TierCorrupt(f"{instance.copy} does not match its manifest" + (f": {name_blocks(wrong)}" if wrong else ""))
+            raise TierCorrupt(
+                f"{instance.copy} does not match its manifest"
+                + (f": {name_blocks(wrong)}" if wrong else "")
+            )
         with self._lock:
             if not holding.sealed:
                 holding.checksums[:] = actual
@@ -106,13 +132,20 @@ class VolatileTier:
                 self._sealed(holding)
         return found
 
-    def load(self, instance: Instance, spec: Spec, blocks: Sequence[int]) -> tuple[tuple[int, ...], Payload]:
+    def load(
+        self, instance: Instance, spec: Spec, blocks: Sequence[int]
+    ) -> tuple[tuple[int, ...], Payload]:
         holding = self._find_sealed(instance, spec, blocks)
         data = self._take(instance, blocks, [spec.sizes[block] for block in blocks])
         return self._checked(holding, blocks, data), data
 
-    def peek(self, instance: Instance, spec: Spec, blocks: Sequence[int]) -> tuple[tuple[int, ...], Payload]:
-        """As `load`, for a caller that is done with the buffers before the instance is released. It may avoid the copy."""
+    def peek(
+        self, instance: Instance, spec: Spec, blocks: Sequence[int]
+    ) -> tuple[tuple[int, ...], Payload]:
+        """As `load`, for a caller that is done with the buffers before the instance is released.
+
+        It may avoid the copy.
+        """
         return self.load(instance, spec, blocks)
 
     def release(self, instance: Instance) -> None:
@@ -129,7 +162,12 @@ class VolatileTier:
             sealed = [holding for holding in self._held.values() if holding.sealed]
         return ScanReport(
             tuple(
-                Found(h.instance.copy, h.spec, h.sealed, tuple([c for c in h.checksums if c is not None]))
+                Found(
+                    h.instance.copy,
+                    h.spec,
+                    h.sealed,
+                    tuple([c for c in h.checksums if c is not None]),
+                )
                 for h in sorted(sealed, key=lambda h: h.instance.copy)
             )
         )
@@ -190,7 +228,12 @@ class VolatileTier:
 
     def _sums(self, holding: Holding) -> tuple[int, ...]:
         function = checksum(holding.spec.checksum)
-        return tuple([function(self._see(holding.instance, block, size)) for block, size in enumerate(holding.spec.sizes)])
+        return tuple(
+            [
+                function(self._see(holding.instance, block, size))
+                for block, size in enumerate(holding.spec.sizes)
+            ]
+        )
 
     def _checked(self, holding: Holding, blocks: Sequence[int], data: Payload) -> tuple[int, ...]:
         """Checksums of `data`, which must be those that were sealed."""
@@ -198,5 +241,7 @@ class VolatileTier:
         actual = tuple([function(buffer) for buffer in data])
         wrong = differing(blocks, [holding.checksums[block] for block in blocks], actual)
         if wrong:
-            raise TierCorrupt(f"{name_blocks(wrong)} of {holding.instance.copy} changed since it was sealed")
+            raise TierCorrupt(
+                f"{name_blocks(wrong)} of {holding.instance.copy} changed since it was sealed"
+            )
         return actual

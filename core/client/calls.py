@@ -1,7 +1,8 @@
-"""Operations of the client state machine and their results. Each `Call` gets exactly one `Reply` (ANSWER-1).
+"""Operations of the client state machine and their results. Each `Call` gets exactly one `Reply`
+(ANSWER-1).
 
-A call is one operation with a deadline. `Do` sends one command and `Ask` one query. `GetGroup` and `PutGroup` combine several of
-them with node requests, and release their holds if they fail.
+A call is one operation with a deadline. `Do` sends one command and `Ask` one query. `GetGroup` and
+`PutGroup` combine several of them with node requests, and release their holds if they fail.
 
     Call(7, GetGroup(group), timeout_ms=1000)  ->  Reply(7, Done(GotGroup(...)))
                                                or  Reply(7, Failed(Refusal("Unreadable"), definite=True))
@@ -13,23 +14,26 @@ from typing import Any
 
 from attrs import define
 
-from ..answers import Created, Exists, Joined, Route
-from ..commands import Batch, Body, Query, Spec
-from ..errors import Refusal
-from ..events import ClientMessage, PeerReturned, PeerUnreachable, Tick
-from ..ids import CopyId, GroupId, HoldId, MovePolicy, NodeName, Peer, Tier
-from ..requests import AbortWrite, NodeStat, Payload
+from pinfold.core.answers import Created, Exists, Joined, Route
+from pinfold.core.commands import Batch, Body, Query, Spec
+from pinfold.core.errors import Refusal
+from pinfold.core.events import ClientMessage, PeerReturned, PeerUnreachable, Tick
+from pinfold.core.ids import CopyId, GroupId, HoldId, MovePolicy, NodeName, Peer, Tier
+from pinfold.core.requests import AbortWrite, NodeStat, Payload
 
 CallId = str | int
 """The caller's ID for a call, returned as `Reply.target`. Must be unique among calls in flight."""
 
 
-# ---- operations ----------------------------------------------------------------------------------------------
+# ---- operations
 
 
 @define
 class Do:
-    """Apply one command exactly once. `Done.value` is the directory's response. `Cancel` is internal and is refused."""
+    """Apply one command exactly once.
+
+    `Done.value` is the directory's response. `Cancel` is internal and is refused.
+    """
 
     body: Body | Batch
 
@@ -38,7 +42,8 @@ class Do:
 class Ask:
     """Send one query, with `client` and `token` filled in. `Done.value` is the response.
 
-    An `Await` is long-polled until it completes or its `timeout_ms` passes (if 0, until shortly before the call's deadline).
+    An `Await` is long-polled until it completes or its `timeout_ms` passes (if 0, until shortly
+    before the call's deadline).
     """
 
     query: Query
@@ -46,7 +51,10 @@ class Ask:
 
 @define
 class AskNode:
-    """Send one request to a node, with `client` and `token` filled in. `Done.value` is the response."""
+    """Send one request to a node, with `client` and `token` filled in.
+
+    `Done.value` is the response.
+    """
 
     target: Peer
     request: NodeStat | AbortWrite
@@ -56,8 +64,8 @@ class AskNode:
 class PutGroup:
     """Create, write, end, wait until readable. `Done.value` is a `PutDone`.
 
-    `checksums` one per block in the spec's algorithm; `data` one buffer per block, or () when payloads are left out.
-    `keep_pin` leaves the caller with a PIN on the copy.
+    `checksums` one per block in the spec's algorithm; `data` one buffer per block, or () when
+    payloads are left out. `keep_pin` leaves the caller with a PIN on the copy.
     """
 
     spec: Spec
@@ -68,7 +76,9 @@ class PutGroup:
     request: str = ""
     keep_pin: bool = False
     begun: Created | Joined | Exists | None = None
-    """The result of `BeginGroup`, if `WriteBlocks` has already written the blocks and only sealing remains."""
+    """The result of `BeginGroup`, if `WriteBlocks` has already written the blocks and only sealing
+    remains.
+    """
     beside: GroupId | None = None
     """See `Create.beside`."""
     copies: int = 1
@@ -98,10 +108,11 @@ class WriteBlocks:
 
 @define
 class GetGroup:
-    """Read a group using a cached route, or look one up first. `Done.value` is a `GotGroup`. Empty `blocks` means all.
+    """Read a group using a cached route, or look one up first. `Done.value` is a `GotGroup`. Empty
+    `blocks` means all.
 
-    A pin is taken only with `keep_pin` or a `policy` other than SOURCE. If all blocks are read, the node's checksums are verified
-    against the group's manifest hash.
+    A pin is taken only with `keep_pin` or a `policy` other than SOURCE. If all blocks are read, the
+    node's checksums are verified against the group's manifest hash.
     """
 
     group: GroupId
@@ -114,7 +125,10 @@ class GetGroup:
 
 @define
 class ReadRoute:
-    """Read using a route that the caller has pinned. `Done.value` is a `GotGroup` without a hold. A stale route fails."""
+    """Read using a route that the caller has pinned.
+
+    `Done.value` is a `GotGroup` without a hold. A stale route fails.
+    """
 
     route: Route
     blocks: tuple[int, ...] = ()
@@ -122,16 +136,20 @@ class ReadRoute:
 
 @define
 class CloseSessionOp:
-    """Close the session and release its holds, or with `everything` all holds of its name. `Done.value` is `SessionClosed`, with
-    session 0 if none was open."""
+    """Close the session and release its holds, or with `everything` all holds of its name.
+
+    `Done.value` is `SessionClosed`, with session 0 if none was open.
+    """
 
     everything: bool = False
 
 
-Op = Do | Ask | AskNode | PutGroup | BeginGroup | WriteBlocks | GetGroup | ReadRoute | CloseSessionOp
+Op = (
+    Do | Ask | AskNode | PutGroup | BeginGroup | WriteBlocks | GetGroup | ReadRoute | CloseSessionOp
+)
 
 
-# ---- events --------------------------------------------------------------------------------------------------
+# ---- events
 
 
 @define
@@ -152,8 +170,11 @@ class Calls:
 
 @define
 class SendApart:
-    """The message with this `sequence` cannot be sent. Its commands are resent separately so that only the faulty one fails. That
-    one is not retried, because it would block all later sequence numbers."""
+    """The message with this `sequence` cannot be sent.
+
+    Its commands are resent separately so that only the faulty one fails. That one is not retried,
+    because it would block all later sequence numbers.
+    """
 
     sequence: int
 
@@ -167,18 +188,34 @@ class CancelCall:
 
 @define
 class ClusterReplaced:
-    """The directory's address now belongs to another cluster. The transport has dropped all connections to the old one."""
+    """The directory's address now belongs to another cluster.
+
+    The transport has dropped all connections to the old one.
+    """
 
 
-ClientEvent = Tick | ClusterReplaced | Call | Calls | CancelCall | SendApart | PeerUnreachable | PeerReturned | ClientMessage
+ClientEvent = (
+    Tick
+    | ClusterReplaced
+    | Call
+    | Calls
+    | CancelCall
+    | SendApart
+    | PeerUnreachable
+    | PeerReturned
+    | ClientMessage
+)
 
 
-# ---- results -------------------------------------------------------------------------------------------------
+# ---- results
 
 
 @define
 class Done:
-    """A successful result. `(term, revision)` is the directory's position, or (0, 0) if the directory was not contacted."""
+    """A successful result.
+
+    `(term, revision)` is the directory's position, or (0, 0) if the directory was not contacted.
+    """
 
     value: Any
     term: int = 0
@@ -187,7 +224,8 @@ class Done:
 
 @define
 class Failed:
-    """A failed call. If `definite` is true it certainly had no effect; otherwise the outcome is unknown.
+    """A failed call. If `definite` is true it certainly had no effect; otherwise the outcome is
+    unknown.
 
     `action` is the advice of the configured degradation mode: "" (none), "recompute" or "refuse".
     """
@@ -199,9 +237,11 @@ class Failed:
 
 @define
 class GotGroup:
-    """The result of a read. `blocks`, `checksums` and `data` have one entry per block (`data` is empty without payloads).
+    """The result of a read. `blocks`, `checksums` and `data` have one entry per block (`data` is
+    empty without payloads).
 
-    The caller must release `hold` unless it is None. `checksum` names the algorithm, and `tier` is the slowest tier read.
+    The caller must release `hold` unless it is None. `checksum` names the algorithm, and `tier` is
+    the slowest tier read.
     """
 
     group: GroupId
@@ -215,13 +255,25 @@ class GotGroup:
 
     def __reduce__(self) -> tuple[object, ...]:
         data = tuple(map(bytes, self.data))  # memoryviews do not pickle
-        return GotGroup, (self.group, self.route, self.blocks, self.checksum, self.checksums, self.tier, self.hold, data)
+        return GotGroup, (
+            self.group,
+            self.route,
+            self.blocks,
+            self.checksum,
+            self.checksums,
+            self.tier,
+            self.hold,
+            data,
+        )
 
 
 @define
 class PutDone:
-    """The result of a write: the group is readable as `copy`. `created` is false if it had already been written. The caller must
-    release `hold` unless it is None."""
+    """The result of a write: the group is readable as `copy`.
+
+    `created` is false if it had already been written. The caller must release `hold` unless it is
+    None.
+    """
 
     group: GroupId
     copy: CopyId

@@ -4,17 +4,19 @@
       ^      '-no-> seek --Route--^   |
       '------ stale route, lost node -'                      each costs one of `route_attempts`
 
-A read needs no PIN: the node's own guard protects the bytes while they are read, and a copy that is gone costs an attempt. So
-most reads don't ask the directory, and go on while it is away. Whoever keeps the group after the read, or has another policy,
-pins first:
+A read needs no PIN: the node's own guard protects the bytes while they are read, and a copy that is
+gone costs an attempt. So most reads don't ask the directory, and go on while it is away. Whoever
+keeps the group after the read, or has another policy, pins first:
 
     pin ---Pinned---> read
      ^  \\--MoveInProgress--> settle --.
-     |   \\-NotSealed (WAIT)-> sealed --+-- pause             waiting costs no attempt; the deadline bounds it
+     |   \\-NotSealed (WAIT)-> sealed --+-- pause             waiting costs no attempt; the deadline
+         bounds it
      '---------------------------------------'
 
-A route to a remote store has no address: a replica is first brought to a node (`bring`). Rotten bytes cost their copy; if it was
-the last one, the reader is told that they were rotten, not that there is no such group.
+A route to a remote store has no address: a replica is first brought to a node (`bring`). Rotten
+bytes cost their copy; if it was the last one, the reader is told that they were rotten, not that
+there is no such group.
 """
 
 from __future__ import annotations
@@ -22,19 +24,27 @@ from __future__ import annotations
 from operator import attrgetter
 from typing import Final
 
-from .. import answers as a
-from .. import commands as c
-from .. import requests as r
-from ..errors import Refusal
-from ..ids import NO_COPY, CopyId, MovePolicy, NodeName, manifest_hash
-from . import routes, spreading, wire
-from .calls import Done, GetGroup, GotGroup, ReadRoute
-from .holds import still_ours
-from .numbers import submit
-from .session import goes_on
-from .state import CallRecord, Degradation, Part
-from .steps import await_end, finish, give_up, let_go, refusal_of, sleep, stall
-from .wire import DIRECTORY, News, Turn
+from pinfold.core import answers as a
+from pinfold.core import commands as c
+from pinfold.core import requests as r
+from pinfold.core.client import replica_choice, routes, rpc
+from pinfold.core.client.call_lifecycle import (
+    await_end,
+    finish,
+    give_up,
+    let_go,
+    refusal_of,
+    sleep,
+    stall,
+)
+from pinfold.core.client.calls import Done, GetGroup, GotGroup, ReadRoute
+from pinfold.core.client.holds import still_ours
+from pinfold.core.client.rpc import DIRECTORY, News, Turn
+from pinfold.core.client.sequencing import submit
+from pinfold.core.client.session import goes_on
+from pinfold.core.client.state import CallRecord, Degradation, Part
+from pinfold.core.errors import Refusal
+from pinfold.core.ids import NO_COPY, CopyId, MovePolicy, NodeName, manifest_hash
 
 PATIENT: Final = (MovePolicy.WAIT, MovePolicy.TARGET)
 
@@ -46,7 +56,9 @@ ROTTEN: Final = frozenset({"Corrupt", "ManifestMismatch"})
 BRING_LATER: Final = frozenset({"AlreadyThere", "Pinned", "NoSpace", "NodeNotReady", "MoveTooSoon"})
 """Refusals of a replica that time may cure; the deadline bounds it."""
 
-PAUSE_FIRST: Final = frozenset({"Corrupt", "TierFailed", "Unreachable", "BreakerOpen", "NotVerified"})
+PAUSE_FIRST: Final = frozenset(
+    {"Corrupt", "TierFailed", "Unreachable", "BreakerOpen", "NotVerified"}
+)
 """The directory can't know of it yet: asking at once would give the same route."""
 
 
@@ -56,7 +68,7 @@ def start(turn: Turn, record: CallRecord) -> None:
         read(turn, record, op.route)
         return
     assert isinstance(op, GetGroup)
-    if wire.is_open(turn, DIRECTORY) and turn.config.degradation is Degradation.LOCAL_ONLY:
+    if rpc.is_open(turn, DIRECTORY) and turn.config.degradation is Degradation.LOCAL_ONLY:
         read_locally(turn, record)
     else:
         find(turn, record)
@@ -66,14 +78,20 @@ def find(turn: Turn, record: CallRecord) -> None:
     """Begin an attempt."""
     op = record.op
     assert isinstance(op, GetGroup)
-    known = None if record.attempt else known_route(turn, op)  # after a stale route, only the directory's word counts
+    # After a stale route, only the directory's word counts.
+    known = None if record.attempt else known_route(turn, op)
     if known is not None:
         routes.recall(turn, op.group)
-        spreading.note_read(turn, turn.state.routes[op.group])
+        replica_choice.note_read(turn, turn.state.routes[op.group])
         read(turn, record, known)
     elif needs_pin(op):
         record = turn.update(record, step="pin", sleep_until=0)
-        submit(turn, record.call, "pin", c.Pin(op.group, NO_COPY, op.policy, op.request, _near(turn, op)))
+        submit(
+            turn,
+            record.call,
+            "pin",
+            c.Pin(op.group, NO_COPY, op.policy, op.request, _near(turn, op)),
+        )
     else:
         routes.seek(turn, record, op.group, _near(turn, op))
 
@@ -83,7 +101,9 @@ def needs_pin(op: GetGroup) -> bool:
 
 
 def known_route(turn: Turn, op: GetGroup) -> a.Route | None:
-    """The route by which this read begins without the directory, so that it works while there is none."""
+    """The route by which this read begins without the directory, so that it works while there is
+    none.
+    """
     cached = turn.state.routes.get(op.group)
     if cached is None or needs_pin(op) or not cached.route.address:
         return None
@@ -96,17 +116,32 @@ def _near(turn: Turn, op: GetGroup) -> NodeName:
 
 
 def read_locally(turn: Turn, record: CallRecord) -> None:
-    """The directory can't be reached: read the near node by what is remembered. Never wrong bytes; perhaps none."""
+    """The directory can't be reached: read the near node by what is remembered.
+
+    Never wrong bytes; perhaps none.
+    """
     op = record.op
     assert isinstance(op, GetGroup)
     cached = routes.recall(turn, op.group)
-    if op.keep_pin or cached is None or not cached.route.address or cached.route.node != _near(turn, op):
-        give_up(turn, record, Refusal("BreakerOpen", "the directory is not responding, and no route to the near node is cached"))
+    if (
+        op.keep_pin
+        or cached is None
+        or not cached.route.address
+        or cached.route.node != _near(turn, op)
+    ):
+        give_up(
+            turn,
+            record,
+            Refusal(
+                "BreakerOpen",
+                "the directory is not responding, and no route to the near node is cached",
+            ),
+        )
     else:
         read(turn, record, cached.route)
 
 
-# ---- reading -------------------------------------------------------------------------------------------------
+# ---- reading
 
 
 def wanted(record: CallRecord) -> tuple[int, ...]:
@@ -119,13 +154,19 @@ def wanted(record: CallRecord) -> tuple[int, ...]:
 
 def _may_choose(turn: Turn, record: CallRecord) -> bool:
     """Whether any copy will do. A pinned read uses the pinned copy."""
-    is_local_only = turn.config.degradation is Degradation.LOCAL_ONLY and wire.is_open(turn, DIRECTORY)
+    is_local_only = turn.config.degradation is Degradation.LOCAL_ONLY and rpc.is_open(
+        turn, DIRECTORY
+    )
     return isinstance(record.op, GetGroup) and not needs_pin(record.op) and not is_local_only
 
 
 def read(turn: Turn, record: CallRecord, route: a.Route) -> None:
-    if route.replicas and _may_choose(turn, record) and route.node != (getattr(record.op, "near", "") or turn.config.near):
-        route = spreading.choose(turn, route)
+    if (
+        route.replicas
+        and _may_choose(turn, record)
+        and route.node != (getattr(record.op, "near", "") or turn.config.near)
+    ):
+        route = replica_choice.choose(turn, route)
     record = turn.update(record, step="read", route=route, cursor=0, parts=(), sleep_until=0)
     fill(turn, record)
 
@@ -141,13 +182,20 @@ def fill(turn: Turn, record: CallRecord) -> None:
     each = max(1, -(-route.size_bytes // max(1, route.blocks)))  # a route knows the sum only
     step = max(1, min(config.chunk_blocks_max, config.read_chunk_bytes // each))
     while record.cursor < len(blocks) and len(record.tokens) < config.read_window:
-        if not wire.has_room(turn, route.address):
+        if not rpc.has_room(turn, route.address):
             stall(turn, record, route.address)
             return
         chunk = blocks[record.cursor : record.cursor + step]
         turn.update(record, cursor=record.cursor + len(chunk))
         message = r.Read(config.client, turn.token(), route.copy, chunk)
-        if not wire.ask(turn, record.call, f"read {record.cursor}", route.address, message, size=each * len(chunk)):
+        if not rpc.ask(
+            turn,
+            record.call,
+            f"read {record.cursor}",
+            route.address,
+            message,
+            size=each * len(chunk),
+        ):
             return
 
 
@@ -155,8 +203,16 @@ def _arrived(turn: Turn, record: CallRecord, news: News, answer: r.Blocks) -> No
     asked: r.Read = news.message
     whole = answer.copy == asked.copy and answer.blocks == asked.blocks
     count = len(asked.blocks)
-    if not whole or not len(answer.checksums) == len(answer.sizes) == count or len(answer.data) not in (0, count):
-        stale(turn, record, Refusal("Corrupt", f"{answer.node} returned different blocks than requested"))
+    if (
+        not whole
+        or not len(answer.checksums) == len(answer.sizes) == count
+        or len(answer.data) not in (0, count)
+    ):
+        stale(
+            turn,
+            record,
+            Refusal("Corrupt", f"{answer.node} returned different blocks than requested"),
+        )
         return
     at = int(news.slot.partition(" ")[2])
     part = Part(at, answer.sizes, answer.checksum, answer.checksums, answer.tier, answer.data)
@@ -188,22 +244,24 @@ def _complete(turn: Turn, record: CallRecord, route: a.Route, blocks: tuple[int,
     finish(turn, record, Done(got, turn.state.term, turn.state.revision))
 
 
-# ---- when it does not go straight ------------------------------------------------------------------------------
+# ---- when it does not go straight
 
 
 def stale(turn: Turn, record: CallRecord, refusal: Refusal) -> None:
-    """The route did not work: let everything of this attempt go, and try another copy or the directory (ROUTE-1)."""
+    """The route did not work: let everything of this attempt go, and try another copy or the
+    directory (ROUTE-1).
+    """
     turn.count("stale_routes")
     route = record.route
     if route is not None:
-        spreading.discard(turn, route)
+        replica_choice.discard(turn, route)
         routes.forget(turn, route.group, route.copy)
     record = let_go(turn, record)
     if refusal.reason in ROTTEN:
         turn.count("rotten_reads")
         record = turn.update(record, rotten=record.rotten or refusal)
     if route is not None and route.replicas and _may_choose(turn, record):
-        read(turn, record, spreading.next_copy(route))
+        read(turn, record, replica_choice.next_copy(route))
         return
     if isinstance(record.op, ReadRoute):
         give_up(turn, record, refusal)
@@ -213,7 +271,7 @@ def stale(turn: Turn, record: CallRecord, refusal: Refusal) -> None:
         give_up(turn, record, refusal if refusal.reason in ("Unreachable", "BreakerOpen") else used)
         return
     record = turn.update(record, attempt=record.attempt + 1)
-    if wire.is_open(turn, DIRECTORY) and turn.config.degradation is Degradation.LOCAL_ONLY:
+    if rpc.is_open(turn, DIRECTORY) and turn.config.degradation is Degradation.LOCAL_ONLY:
         give_up(turn, record, refusal)
     elif refusal.reason in PAUSE_FIRST:
         sleep(turn, record)
@@ -232,8 +290,13 @@ def hear(turn: Turn, record: CallRecord, news: News) -> None:
         _pinned(turn, record, answer)
     elif isinstance(answer, a.ReplicaAccepted):
         _await(turn, turn.update(record, attempt=record.attempt + 1), "readable", answer.copy)
-    elif isinstance(answer, a.Awaited) and answer.outcome == "readable" and news.message.copy != NO_COPY:
-        # The store works. Read at once: other loads may evict the replica, and that must not use up the attempts.
+    elif (
+        isinstance(answer, a.Awaited)
+        and answer.outcome == "readable"
+        and news.message.copy != NO_COPY
+    ):
+        # The store works. Read at once: other loads may evict the replica, and that must not use up
+        # the attempts.
         find(turn, record if record.rotten else turn.update(record, attempt=0))
     elif isinstance(answer, a.Awaited):
         sleep(turn, record)
@@ -253,13 +316,21 @@ def _located(turn: Turn, record: CallRecord, route: a.Route) -> None:
 
 
 def bring(turn: Turn, record: CallRecord, route: a.Route) -> None:
-    """The group lies in a store, where nobody answers reads: bring a replica to the near node, or to one that the directory
-    chooses. The store keeps the group, so the node may die or need the room. A failed load costs an attempt; until there is
-    room for one, the deadline bounds it."""
+    """The group lies in a store, where nobody answers reads: bring a replica to the near node, or
+    to one that the directory chooses. The store keeps the group, so the node may die or need the
+    room. A failed load costs an attempt; until there is room for one, the deadline bounds it.
+    """
     op = record.op
     assert isinstance(op, GetGroup)
     if record.attempt + 1 >= turn.config.route_attempts:
-        give_up(turn, record, Refusal("AttemptsUsed", f"no node could load the group from store {route.node}; see the node logs"))
+        give_up(
+            turn,
+            record,
+            Refusal(
+                "AttemptsUsed",
+                f"no node could load the group from store {route.node}; see the node logs",
+            ),
+        )
     else:
         record = turn.update(record, step="bring")
         submit(turn, record.call, "bring", c.Replicate(op.group, _near(turn, op)))
@@ -283,7 +354,10 @@ def _refused(turn: Turn, record: CallRecord, news: News, refusal: Refusal) -> No
     elif reason == "NotSealed" and op.policy in PATIENT:
         _await(turn, record, "readable", NO_COPY)
     elif reason in BRING_LATER and record.step == "bring":
-        slow = Refusal("DeadlineReached", "a node is still fetching the group from its shared store: see `pinfold status`")
+        slow = Refusal(
+            "DeadlineReached",
+            "a node is still fetching the group from its shared store: see `pinfold status`",
+        )
         sleep(turn, record, refusal.retry_after_ms, slow if reason == "AlreadyThere" else refusal)
     elif reason in ("UnknownGroup", "Unreadable") and record.rotten is not None:
         give_up(turn, record, record.rotten)

@@ -1,18 +1,20 @@
-"""What answers bring and take: which answer fits which command, and the holds that this client has to give back (HOLD-1)."""
+"""What answers bring and take: which answer fits which command, and the holds that this client has
+to give back (HOLD-1).
+"""
 
 from __future__ import annotations
 
 from typing import Final
 
-from .. import answers as a
-from .. import commands as c
-from ..evolve import evolve
-from ..ids import CopyId, HoldId, HoldKind, Peer
-from ..requests import AbortWrite
-from . import wire
-from .routes import learn
-from .state import BACKGROUND, Held, Numbered
-from .wire import Turn
+from pinfold.core import answers as a
+from pinfold.core import commands as c
+from pinfold.core.client import rpc
+from pinfold.core.client.routes import learn
+from pinfold.core.client.rpc import Turn
+from pinfold.core.client.state import BACKGROUND, Held, Numbered
+from pinfold.core.evolve import evolve
+from pinfold.core.ids import CopyId, HoldId, HoldKind, Peer
+from pinfold.core.requests import AbortWrite
 
 _KINDS: Final[dict[type, tuple[type, ...]]] = {
     c.Create: (a.Created, a.Joined, a.Exists),
@@ -34,7 +36,10 @@ _KINDS: Final[dict[type, tuple[type, ...]]] = {
 
 
 def fits(number: Numbered, answer: a.ItemAnswer | a.BatchAnswer) -> bool:
-    """Whether this can be the answer to that command. If not, the directory is not the one that has opened our session."""
+    """Whether this can be the answer to that command.
+
+    If not, the directory is not the one that has opened our session.
+    """
     if isinstance(answer, a.CommandCancelled):
         return number.cancelled
     if isinstance(number.body, c.Batch):
@@ -55,19 +60,28 @@ def _item_fits(body: c.Body, answer: a.ItemAnswer) -> bool:
             return False
         return body.groups[: len(run)] == run if body.prefix else set(run) <= set(body.groups)
     for name in ("group", "hold", "request", "node"):
-        asked = body.spec.group if name == "group" and isinstance(body, c.Create) else getattr(body, name, None)
+        asked = (
+            body.spec.group
+            if name == "group" and isinstance(body, c.Create)
+            else getattr(body, name, None)
+        )
         got = getattr(answer, name, None)
-        wish = isinstance(body, c.Create) and name in ("node", "request")  # what was wished for, not what was named
+        # What was wished for, not what was named.
+        wish = isinstance(body, c.Create) and name in ("node", "request")
         if not wish and asked is not None and got is not None and asked != got:
             return False
     return True
 
 
-# ---- holds ---------------------------------------------------------------------------------------------------
+# ---- holds
 
 
-def items(body: c.Body | c.Batch, answer: a.ItemAnswer | a.BatchAnswer) -> list[tuple[c.Body, a.ItemAnswer]]:
-    """Commands and answers side by side; a batch that was refused as a whole has its refusal for each item."""
+def items(
+    body: c.Body | c.Batch, answer: a.ItemAnswer | a.BatchAnswer
+) -> list[tuple[c.Body, a.ItemAnswer]]:
+    """Commands and answers side by side; a batch that was refused as a whole has its refusal for
+    each item.
+    """
     if isinstance(body, c.Batch):
         if isinstance(answer, a.BatchAnswer):
             return list(zip(body.items, answer.items, strict=True))
@@ -104,11 +118,17 @@ def note(turn: Turn, number: Numbered, event: a.Answered) -> None:
                 session, sequence, first = body.hold
                 for part in range(getattr(body, "parts", 1)):
                     holds.pop(HoldId(session, sequence, first + part), None)
-        elif isinstance(answer, a.RequestReleased) and answer.request:  # holds without a request belong to none
-            now = (turn.state.session.id, number.sequence)  # what was found at the opening is of an older session
-            over = [h for h, held in holds.items() if held.request == answer.request and h[:2] < now]
+        elif isinstance(answer, a.RequestReleased) and answer.request:
+            # Holds without a request belong to none.
+            # What was found at the opening is of an older session.
+            now = (turn.state.session.id, number.sequence)
+            over = [
+                h for h, held in holds.items() if held.request == answer.request and h[:2] < now
+            ]
             forget(turn, tuple(over))
-            for earlier in [one for one in turn.state.numbers.values() if one.sequence < number.sequence]:
+            for earlier in [
+                one for one in turn.state.numbers.values() if one.sequence < number.sequence
+            ]:
                 released = (*earlier.released, answer.request)
                 turn.state.numbers[earlier.sequence] = evolve(earlier, released=released)
         learn(turn, body, answer, event.term)
@@ -120,7 +140,9 @@ def still_ours(turn: Turn, hold: HoldId | None) -> HoldId | None:
 
 
 def forget(turn: Turn, over: tuple[HoldId, ...]) -> None:
-    """These have ended without us: they are not ours to give back, and a call that was using one goes on without."""
+    """These have ended without us: they are not ours to give back, and a call that was using one
+    goes on without.
+    """
     for hold in over:
         turn.state.holds.pop(hold, None)
     for record in [record for record in turn.state.calls.values() if record.hold in over]:
@@ -144,9 +166,12 @@ def give_back(turn: Turn, answer: a.ItemAnswer | a.BatchAnswer) -> None:
 
 
 def abort_write(turn: Turn, node: Peer, copy: CopyId) -> None:
-    """Tell the node, in the background, that the write is over. If that is lost or not sent, the write's deadline ends it."""
+    """Tell the node, in the background, that the write is over.
+
+    If that is lost or not sent, the write's deadline ends it.
+    """
     aborts = sum(1 for exchange in turn.state.exchanges.values() if exchange.slot == "abort")
     if node and aborts < turn.config.aborts_max:
         message = AbortWrite(turn.config.client, turn.token(), copy)
         give_up = turn.now + turn.config.background_ms
-        wire.ask(turn, BACKGROUND, "abort", node, message, give_up=give_up)
+        rpc.ask(turn, BACKGROUND, "abort", node, message, give_up=give_up)

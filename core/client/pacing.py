@@ -1,10 +1,13 @@
-"""How often a client asks: a rate limit, pauses that grow, and a circuit breaker for each peer. Pure functions on records."""
+"""How often a client asks: a rate limit, pauses that grow, and a circuit breaker for each peer.
+
+Pure functions on records.
+"""
 
 from __future__ import annotations
 
 from attrs import define
 
-from ..chance import below
+from pinfold.core.prng import below
 
 
 @define
@@ -25,7 +28,9 @@ def level_at(bucket: TokenBucket, now: int, per_s: int, burst: int) -> int:
 
 
 def take(bucket: TokenBucket, now: int, per_s: int, burst: int) -> tuple[TokenBucket, int]:
-    """Take one token: `(bucket, 0)`; or the bucket as it was and the milliseconds until there is one."""
+    """Take one token: `(bucket, 0)`; or the bucket as it was and the milliseconds until there is
+    one.
+    """
     level = level_at(bucket, now, per_s, burst)
     if level >= 1000:
         return TokenBucket(level - 1000, max(now, bucket.at_ms)), 0
@@ -34,11 +39,16 @@ def take(bucket: TokenBucket, now: int, per_s: int, burst: int) -> tuple[TokenBu
 
 
 NEVER_MS = 3_600_000
-"""The wait that is told where a bucket does not fill at all; a call's deadline always comes first."""
+"""The wait that is told where a bucket does not fill at all; a call's deadline always comes
+first.
+"""
 
 
 def backoff_ms(seed: int, attempt: int, base_ms: int, max_ms: int) -> tuple[int, int]:
-    """`(next seed, pause before repetition `attempt`)`: 1 to min(max, base * 2**attempt) ms. Never 0: a zero pause spins."""
+    """`(next seed, pause before repetition `attempt`)`: 1 to min(max, base * 2**attempt) ms.
+
+    Never 0: a zero pause spins.
+    """
     bound = min(max_ms, base_ms << min(attempt, 32))
     seed, drawn = below(seed, max(1, bound))
     return seed, drawn + 1
@@ -55,14 +65,19 @@ class BreakerLimits:
     pause_max_ms: int = 3_000
     """Longest time that the breaker stays open."""
     spacing_ms: int = 50
-    """Failures closer together than this count once, because concurrent requests time out together."""
+    """Failures closer together than this count once, because concurrent requests time out
+    together.
+    """
     probe_ms: int = 1_000
     """Time after which an unanswered probe lets another request through."""
 
 
 @define
 class Breaker:
-    """`open_until_ms` 0: closed. `opened` counts openings since the last answer. `probe_until_ms`: a probe is out."""
+    """`open_until_ms` 0: closed.
+
+    `opened` counts openings since the last answer. `probe_until_ms`: a probe is out.
+    """
 
     failures: int = 0
     failed_at_ms: int = -1
@@ -91,7 +106,13 @@ def sent(breaker: Breaker, now: int, limits: BreakerLimits) -> Breaker:
     """Something has been sent: in `half-open` that is the probe."""
     if breaker.open_until_ms == 0:
         return breaker
-    return Breaker(breaker.failures, breaker.failed_at_ms, breaker.opened, breaker.open_until_ms, now + limits.probe_ms)
+    return Breaker(
+        breaker.failures,
+        breaker.failed_at_ms,
+        breaker.opened,
+        breaker.open_until_ms,
+        now + limits.probe_ms,
+    )
 
 
 def failed(breaker: Breaker, now: int, limits: BreakerLimits) -> Breaker:

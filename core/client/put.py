@@ -1,49 +1,70 @@
-"""`PutGroup`: become the one writer, write, and hear from the directory that the group can be read. Two round trips.
+"""`PutGroup`: become the one writer, write, and hear from the directory that the group can be read.
+Two round trips.
 
     create --Created--> write, its end with the last blocks --readable--> Done(created)
-      ^ |  --Joined--> join --readable--> seek --Route--.       (a PIN instead of a route, if the caller wants one)
-      | |  --Exists-------------------------------------+--> the same bytes? --> Done(not created), or ManifestMismatch
+      ^ |  --Joined--> join --readable--> seek --Route--.       (a PIN instead of a route, if the
+           caller wants one)
+      | |  --Exists-------------------------------------+--> the same bytes? --> Done(not created),
+           or ManifestMismatch
       | '--NoSpace----> pause --> create, under a new number: the old one was answered
       '--- node lost, or the other writer gave up: each costs one of `put_attempts`
 
-The directory tells without being asked (`Create.promise`); if nothing is heard, it is asked. Whatever goes wrong after `Created`:
-the node is told `AbortWrite`, and a PIN is released.
+The directory tells without being asked (`Create.promise`); if nothing is heard, it is asked.
+Whatever goes wrong after `Created`: the node is told `AbortWrite`, and a PIN is released.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-from .. import answers as a
-from .. import commands as c
-from .. import requests as r
-from ..errors import Refusal
-from ..evolve import evolve
-from ..ids import NO_COPY, CopyId, HoldId, NodeName, Peer, manifest_hash
-from . import redundancy, routes, slow_nodes, wire
-from .calls import BeginGroup, Done, PutDone, PutGroup, WriteBlocks
-from .holds import still_ours
-from .numbers import submit
-from .session import goes_on
-from .state import CallRecord
-from .steps import await_end, finish, give_up, let_go, refusal_of, sleep, stall
-from .wire import News, Turn
+from pinfold.core import answers as a
+from pinfold.core import commands as c
+from pinfold.core import requests as r
+from pinfold.core.client import redundancy, routes, rpc, slow_nodes
+from pinfold.core.client.call_lifecycle import (
+    await_end,
+    finish,
+    give_up,
+    let_go,
+    refusal_of,
+    sleep,
+    stall,
+)
+from pinfold.core.client.calls import BeginGroup, Done, PutDone, PutGroup, WriteBlocks
+from pinfold.core.client.holds import still_ours
+from pinfold.core.client.rpc import News, Turn
+from pinfold.core.client.sequencing import submit
+from pinfold.core.client.session import goes_on
+from pinfold.core.client.state import CallRecord
+from pinfold.core.errors import Refusal
+from pinfold.core.evolve import evolve
+from pinfold.core.ids import NO_COPY, CopyId, HoldId, NodeName, Peer, manifest_hash
 
-LATER: Final = frozenset({"NoSpace", "NodeNotReady", "TooManyHolds", "TooManyRecords", "Leaving", "RateLimited"})
+LATER: Final = frozenset(
+    {"NoSpace", "NodeNotReady", "TooManyHolds", "TooManyRecords", "Leaving", "RateLimited"}
+)
 """The directory's refusals of a `Create` or `Pin` that time may cure; the deadline bounds it."""
 
-LOST: Final = frozenset({"Unreachable", "BreakerOpen", "StaleCopy", "Freeing", "TierFailed", "NotVerified"})
+LOST: Final = frozenset(
+    {"Unreachable", "BreakerOpen", "StaleCopy", "Freeing", "TierFailed", "NotVerified"}
+)
 """This copy will not be finished; another one may."""
 
 
 def start(turn: Turn, record: CallRecord) -> None:
     op = _op(record)
     if len(op.checksums) != len(op.spec.sizes) or len(op.data) not in (0, len(op.spec.sizes)):
-        give_up(turn, record, Refusal("BadRequest", "sizes, checksums and data must have equal lengths"))
+        give_up(
+            turn, record, Refusal("BadRequest", "sizes, checksums and data must have equal lengths")
+        )
     elif op.begun is None:
         create(turn, record)
     else:
-        hear(turn, turn.update(record, promise=turn.token()), News(record.call, "create", op.begun, revision=op.begun.revision))
+        hear(
+            turn,
+            turn.update(record, promise=turn.token()),
+            News(record.call, "create", op.begun, revision=op.begun.revision),
+        )
 
 
 def _op(record: CallRecord) -> PutGroup:
@@ -58,21 +79,42 @@ def _manifest(op: PutGroup) -> bytes:
 def create(turn: Turn, record: CallRecord) -> None:
     op = record.op
     assert isinstance(op, PutGroup | BeginGroup)
-    record = turn.update(record, step="create", sleep_until=0, promise=turn.token() if isinstance(op, PutGroup) else "")
+    record = turn.update(
+        record,
+        step="create",
+        sleep_until=0,
+        promise=turn.token() if isinstance(op, PutGroup) else "",
+    )
     write_ms = max(1, record.deadline - turn.now)
     slow = slow_nodes.avoided(turn) if turn.state.slow_nodes and not op.node else ()
     body = c.Create(
-        op.spec, op.node, op.tier, op.request, write_ms, op.keep_pin, record.promise, record.avoid,
-        wait=True, host=turn.config.host, beside=op.beside if isinstance(op, PutGroup) else None,
+        op.spec,
+        op.node,
+        op.tier,
+        op.request,
+        write_ms,
+        op.keep_pin,
+        record.promise,
+        record.avoid,
+        wait=True,
+        host=turn.config.host,
+        beside=op.beside if isinstance(op, PutGroup) else None,
         unreachable=slow + (_unreachable(turn) if turn.state.breakers else ()),
-    )  # fmt: skip
+    )
     submit(turn, record.call, "create", body)
 
 
 def _unreachable(turn: Turn) -> tuple[NodeName, ...]:
-    """Nodes that failed repeatedly since their last response. The repeated `AbortWrite` of a failed put notices their return."""
+    """Nodes that failed repeatedly since their last response.
+
+    The repeated `AbortWrite` of a failed put notices their return.
+    """
     names, since = turn.state.node_names, turn.now - turn.config.background_ms
-    failing = [peer for peer, breaker in turn.state.breakers.items() if breaker.failures > 1 and breaker.failed_at_ms > since]
+    failing = [
+        peer
+        for peer, breaker in turn.state.breakers.items()
+        if breaker.failures > 1 and breaker.failed_at_ms > since
+    ]
     return tuple([names[peer] for peer in failing if peer in names])
 
 
@@ -101,11 +143,13 @@ def hear(turn: Turn, record: CallRecord, news: News) -> None:
         _refused(turn, record, news, refusal_of(answer))
 
 
-# ---- writing -------------------------------------------------------------------------------------------------
+# ---- writing
 
 
 def chunk_end(sizes: tuple[int, ...], start: int, bytes_max: int, blocks_max: int) -> int:
-    """The end of a chunk that starts at block `start`: at least one block, otherwise within both limits."""
+    """The end of a chunk that starts at block `start`: at least one block, otherwise within both
+    limits.
+    """
     end, total = start + 1, sizes[start]
     while end < min(len(sizes), start + blocks_max) and total + sizes[end] <= bytes_max:
         total += sizes[end]
@@ -116,13 +160,27 @@ def chunk_end(sizes: tuple[int, ...], start: int, bytes_max: int, blocks_max: in
 def _created(turn: Turn, record: CallRecord, answer: a.Created) -> None:
     op, spec = _op(record), _op(record).spec
     route = a.Route(
-        spec.group, answer.copy, answer.node, answer.address, op.tier, answer.epoch, _manifest(op), len(spec.sizes),
-        spec.size_bytes
+        spec.group,
+        answer.copy,
+        answer.node,
+        answer.address,
+        op.tier,
+        answer.epoch,
+        _manifest(op),
+        len(spec.sizes),
+        spec.size_bytes,
     )
     record = turn.update(
-        record, step="write", hold=still_ours(turn, answer.hold), writing=answer.address, copy=answer.copy, route=route,
-        cursor=0, waits=0, unknown_until=turn.now + turn.config.reserve_wait_ms,
-    )  # fmt: skip
+        record,
+        step="write",
+        hold=still_ours(turn, answer.hold),
+        writing=answer.address,
+        copy=answer.copy,
+        route=route,
+        cursor=0,
+        waits=0,
+        unknown_until=turn.now + turn.config.reserve_wait_ms,
+    )
     if route.size_bytes >= slow_nodes.SAMPLE_BYTES_MIN and op.begun is None:
         record.write_began = turn.now
     names = turn.state.node_names
@@ -131,18 +189,32 @@ def _created(turn: Turn, record: CallRecord, answer: a.Created) -> None:
         del names[next(iter(names))]
     _listen(turn, record, answer.copy)
     record = turn.state.calls[record.call]
-    fill(turn, record if op.begun is None else turn.update(record, cursor=len(spec.sizes), unsure=True))
+    fill(
+        turn,
+        record if op.begun is None else turn.update(record, cursor=len(spec.sizes), unsure=True),
+    )
 
 
 def _listen(turn: Turn, record: CallRecord, copy: CopyId) -> None:
     """The directory has promised to tell when the copy can be read, or that it has ended."""
     after_ms = turn.config.await_slice_ms
-    await_end(turn, record, "readable", _op(record).spec.group, copy, promise=record.promise, after_ms=after_ms)
+    await_end(
+        turn,
+        record,
+        "readable",
+        _op(record).spec.group,
+        copy,
+        promise=record.promise,
+        after_ms=after_ms,
+    )
 
 
 def fill(turn: Turn, record: CallRecord) -> None:
-    """Keep `write_window` chunks on their way. The write ends with the last one; if the node has not got them all by then, it is
-    ended when they are written."""
+    """Keep `write_window` chunks on their way.
+
+    The write ends with the last one; if the node has not got them all by then, it is ended when
+    they are written.
+    """
     op, config = _op(record), turn.config
     sizes, node, copy, route = op.spec.sizes, record.writing, record.copy, record.route
     assert node is not None
@@ -151,19 +223,30 @@ def fill(turn: Turn, record: CallRecord) -> None:
     under_way = len(record.tokens) - 1  # the promise is the other one
     if record.cursor >= len(sizes) and not under_way:
         turn.update(record, step="end")
-        wire.ask(turn, record.call, "end", node, r.EndWrite(config.client, turn.token(), copy, route.manifest))
+        rpc.ask(
+            turn,
+            record.call,
+            "end",
+            node,
+            r.EndWrite(config.client, turn.token(), copy, route.manifest),
+        )
         return
     while record.cursor < len(sizes) and under_way < config.write_window:
-        if not wire.has_room(turn, node):
+        if not rpc.has_room(turn, node):
             stall(turn, record, node)
             return
-        start, end = record.cursor, chunk_end(sizes, record.cursor, config.write_chunk_bytes, config.chunk_blocks_max)
+        start, end = (
+            record.cursor,
+            chunk_end(sizes, record.cursor, config.write_chunk_bytes, config.chunk_blocks_max),
+        )
         last = end == len(sizes)
         turn.update(record, cursor=end, unsure=record.unsure or last)
         checksums, data = op.checksums[start:end], op.data[start:end]
         manifest = route.manifest if last else b""
-        message = r.Write(config.client, turn.token(), copy, tuple(range(start, end)), checksums, data, manifest)
-        if not wire.ask(turn, record.call, "write", node, message, size=sum(sizes[start:end])):
+        message = r.Write(
+            config.client, turn.token(), copy, tuple(range(start, end)), checksums, data, manifest
+        )
+        if not rpc.ask(turn, record.call, "write", node, message, size=sum(sizes[start:end])):
             return
         record, under_way = turn.state.calls[record.call], under_way + 1
 
@@ -176,9 +259,9 @@ def _ended(turn: Turn, record: CallRecord, answer: r.WriteEnded) -> None:
     _sample(turn, record, record.route)
     for token in record.tokens:
         if token != record.promise:  # a chunk whose answer was lost: it is there
-            wire.drop(turn, turn.state.exchanges[token])
+            rpc.drop(turn, turn.state.exchanges[token])
     turn.update(record, step="await")
-    wire.hurry(turn, record.promise, turn.config.attempt_ms)
+    rpc.hurry(turn, record.promise, turn.config.attempt_ms)
 
 
 def _sample(turn: Turn, record: CallRecord, route: a.Route) -> None:
@@ -188,12 +271,16 @@ def _sample(turn: Turn, record: CallRecord, route: a.Route) -> None:
         record.write_began = None
 
 
-# ---- waiting until it is readable ------------------------------------------------------------------------------
+# ---- waiting until it is readable
 
 
 def _joined(turn: Turn, record: CallRecord, answer: a.Joined) -> None:
     if not turn.config.wait_joined:
-        give_up(turn, record, Refusal("NotSealed", "another client is writing the group", holder=str(answer.copy)))
+        give_up(
+            turn,
+            record,
+            Refusal("NotSealed", "another client is writing the group", holder=str(answer.copy)),
+        )
         return
     _listen(turn, turn.update(record, step="join", copy=answer.copy), answer.copy)
 
@@ -203,7 +290,8 @@ def _awaited(turn: Turn, record: CallRecord, answer: a.Awaited, news: News) -> N
     if answer.outcome == "timeout":
         await_end(turn, record, "readable", op.spec.group, record.copy or NO_COPY)
     elif answer.outcome != "readable" and record.step == "join" and record.avoid:
-        sleep(turn, let_go(turn, record))  # it was our own, most likely, and is over because we have said so
+        # It was our own, most likely, and is over because we have said so.
+        sleep(turn, let_go(turn, record))
     elif answer.outcome != "readable":
         _again(turn, record, Refusal("Unreadable", f"the write has ended: {answer.reason.name}"))
     elif record.step != "join":
@@ -225,7 +313,10 @@ def _there(turn: Turn, record: CallRecord, route: a.Route, news: News) -> None:
     if route.manifest == _manifest(_op(record)):
         _done(turn, record, route.copy, False, news)
     else:
-        other = "different data is already stored under this key: read it, evict the group first, or use another prefix"
+        other = (
+            "different data is already stored under this key: read it, evict the group first, or "
+            "use another prefix"
+        )
         give_up(turn, record, Refusal("ManifestMismatch", other, check="manifest_equal"))
 
 
@@ -237,10 +328,12 @@ def _done(turn: Turn, record: CallRecord, copy: CopyId, created: bool, news: New
         hold = record.hold
         record = turn.update(record, hold=None)
     done = PutDone(op.spec.group, copy, hold, created)
-    (redundancy.start if op.copies > 1 else finish)(turn, record, Done(done, news.term, news.revision))
+    (redundancy.start if op.copies > 1 else finish)(
+        turn, record, Done(done, news.term, news.revision)
+    )
 
 
-# ---- when it does not go straight ------------------------------------------------------------------------------
+# ---- when it does not go straight
 
 
 def _refused(turn: Turn, record: CallRecord, news: News, refusal: Refusal) -> None:
@@ -252,10 +345,18 @@ def _refused(turn: Turn, record: CallRecord, news: News, refusal: Refusal) -> No
             _repeat(turn, record, record.writing, news)
         elif reason in LOST or reason == "Incomplete":
             _again(turn, record, refusal, news)
-        elif reason == "NoSpace" and len(turn.state.node_names) > 1 and record.attempt + 1 < turn.config.put_attempts:
+        elif (
+            reason == "NoSpace"
+            and len(turn.state.node_names) > 1
+            and record.attempt + 1 < turn.config.put_attempts
+        ):
             _again(turn, record, refusal, news)  # this node's disk is full, and there are others
         else:
-            give_up(turn, turn.update(record, unsure=record.unsure and not _settles(refusal, news)), refusal)
+            give_up(
+                turn,
+                turn.update(record, unsure=record.unsure and not _settles(refusal, news)),
+                refusal,
+            )
     elif record.step in ("pin", "seek") and reason in ("Unreadable", "UnknownGroup", "NotSealed"):
         _again(turn, record, refusal)
     elif record.step in ("create", "pin") and reason in LATER:
@@ -266,37 +367,59 @@ def _refused(turn: Turn, record: CallRecord, news: News, refusal: Refusal) -> No
 
 def _is_unheard(turn: Turn, record: CallRecord, refusal: Refusal) -> bool:
     """Whether the node may only not have heard of the copy yet."""
-    return refusal.reason == "StaleCopy" and refusal.check != "not_failed" and turn.now < record.unknown_until
+    return (
+        refusal.reason == "StaleCopy"
+        and refusal.check != "not_failed"
+        and turn.now < record.unknown_until
+    )
 
 
 def _repeat(turn: Turn, record: CallRecord, node: Peer, news: News) -> None:
-    """The node does not know the copy yet: the directory's order is slower than its answer to us was. Write again."""
+    """The node does not know the copy yet: the directory's order is slower than its answer to us
+    was. Write again.
+    """
     pause = turn.backoff(record.waits)
     record = turn.update(record, waits=record.waits + 1)
     message = evolve(news.message, token=turn.token())
-    wire.ask(turn, record.call, news.slot, node, message, after_ms=pause, size=news.size)
+    rpc.ask(turn, record.call, news.slot, node, message, after_ms=pause, size=news.size)
 
 
 def _again(turn: Turn, record: CallRecord, refusal: Refusal, news: News | None = None) -> None:
-    """End this attempt and start over with a new `Create`. The directory answers `Joined` until it has ended the old write; the
-    call then waits for that end. It hears of the node, too: that may be out of our reach, or not know the copy yet."""
+    """End this attempt and start over with a new `Create`.
+
+    The directory answers `Joined` until it has ended the old write; the call then waits for that
+    end. It hears of the node, too: that may be out of our reach, or not know the copy yet.
+    """
     unsure = record.unsure and not _settles(refusal, news)
-    avoid = record.route.node if record.route is not None and record.step in ("write", "end") else record.avoid
+    avoid = (
+        record.route.node
+        if record.route is not None and record.step in ("write", "end")
+        else record.avoid
+    )
     record = turn.update(let_go(turn, record), unsure=unsure, avoid=avoid)
     if _op(record).begun is not None:
         give_up(turn, record, refusal)
     elif record.attempt + 1 >= turn.config.put_attempts:
-        give_up(turn, record, Refusal("AttemptsUsed", f"tried {record.attempt + 1} writes; last error: {refusal}"))
+        give_up(
+            turn,
+            record,
+            Refusal("AttemptsUsed", f"tried {record.attempt + 1} writes; last error: {refusal}"),
+        )
     else:
         turn.count("puts_started_again")
         sleep(turn, turn.update(record, attempt=record.attempt + 1))
 
 
 def _settles(refusal: Refusal, news: News | None) -> bool:
-    """Whether `refusal` proves that the write did not become readable. Silence proves nothing; nor does the answer to what was
-    asked twice: the first time it may have been done, and be over."""
+    """Whether `refusal` proves that the write did not become readable.
+
+    Silence proves nothing; nor does the answer to what was asked twice: the first time it may have
+    been done, and be over.
+    """
     twice = news is not None and news.repeated
-    return refusal.info.definite and refusal.reason not in ("Unreachable", "BreakerOpen") and not twice
+    return (
+        refusal.info.definite and refusal.reason not in ("Unreachable", "BreakerOpen") and not twice
+    )
 
 
 def wake(turn: Turn, record: CallRecord) -> None:
@@ -304,7 +427,7 @@ def wake(turn: Turn, record: CallRecord) -> None:
     (create if record.stored is None else redundancy.request)(turn, record)
 
 
-# ---- some blocks at a time -------------------------------------------------------------------------------------
+# ---- some blocks at a time
 
 
 def write_blocks(turn: Turn, record: CallRecord) -> None:
@@ -312,13 +435,15 @@ def write_blocks(turn: Turn, record: CallRecord) -> None:
     op = record.op
     assert isinstance(op, WriteBlocks)
     node, copy = op.begun.address, op.begun.copy
-    if not wire.has_room(turn, node):
+    if not rpc.has_room(turn, node):
         stall(turn, record, node)
         return
     record = turn.update(record, step="write", unknown_until=turn.now + turn.config.reserve_wait_ms)
     message = r.Write(turn.config.client, turn.token(), copy, op.blocks, op.checksums, op.data)
-    size = sum([(block if hasattr(block, "nbytes") else memoryview(block)).nbytes for block in op.data])
-    wire.ask(turn, record.call, "write", node, message, size=size)
+    size = sum(
+        [(block if hasattr(block, "nbytes") else memoryview(block)).nbytes for block in op.data]
+    )
+    rpc.ask(turn, record.call, "write", node, message, size=size)
 
 
 def blocks_written(turn: Turn, record: CallRecord, news: News) -> None:

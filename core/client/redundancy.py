@@ -1,27 +1,50 @@
-"""The last phase of a put with `copies` above 1: request replicas until the directory confirms that enough are readable."""
+"""The last phase of a put with `copies` above 1: request replicas until the directory confirms that
+enough are readable.
+"""
 
 from __future__ import annotations
 
 from typing import Final
 
-from .. import answers as a
-from ..commands import Replicate
-from ..evolve import evolve
-from ..ids import NodeName
-from .calls import Done, PutGroup
-from .numbers import submit
-from .session import goes_on
-from .state import CallRecord
-from .steps import REPLICATING_MAX, await_end, finish, give_up, let_go, refusal_of, sleep
-from .wire import News, Turn
+from pinfold.core import answers as a
+from pinfold.core.client.call_lifecycle import (
+    REPLICATING_MAX,
+    await_end,
+    finish,
+    give_up,
+    let_go,
+    refusal_of,
+    sleep,
+)
+from pinfold.core.client.calls import Done, PutGroup
+from pinfold.core.client.rpc import News, Turn
+from pinfold.core.client.sequencing import submit
+from pinfold.core.client.session import goes_on
+from pinfold.core.client.state import CallRecord
+from pinfold.core.commands import Replicate
+from pinfold.core.evolve import evolve
+from pinfold.core.ids import NodeName
 
 TEMPORARY: Final = frozenset({"NoSpace", "MoveInProgress"})
-CAUSES: Final = {"AlreadyThere": "the directory must be upgraded first", "UnknownGroup": "it was evicted or lost in the meantime"}
+CAUSES: Final = {
+    "AlreadyThere": "the directory must be upgraded first",
+    "UnknownGroup": "it was evicted or lost in the meantime",
+}
 
 
 def start(turn: Turn, record: CallRecord, stored: Done) -> None:
-    """The first copy is readable. A failure from here on leaves it in the cache, and releases the caller's pin."""
-    turn.update(let_go(turn, record), step="await copies", stored=stored, hold=stored.value.hold, unsure=True, waits=0)
+    """The first copy is readable.
+
+    A failure from here on leaves it in the cache, and releases the caller's pin.
+    """
+    turn.update(
+        let_go(turn, record),
+        step="await copies",
+        stored=stored,
+        hold=stored.value.hold,
+        unsure=True,
+        waits=0,
+    )
     turn.state.replicating[record.call] = None
     if len(turn.state.replicating) <= REPLICATING_MAX:
         request(turn, record)

@@ -1,7 +1,9 @@
-"""What the client believes about places (hints, never facts), and what it advises when nothing can be read.
+"""What the client believes about places (hints, never facts), and what it advises when nothing can
+be read.
 
-A route is stamped with `(term, revision)`; an older one never replaces a newer one (monotonic reads). A wrong one costs a
-bounded number of attempts (ROUTE-1) and never wrong bytes: a node that does not have the copy says so.
+A route is stamped with `(term, revision)`; an older one never replaces a newer one (monotonic
+reads). A wrong one costs a bounded number of attempts (ROUTE-1) and never wrong bytes: a node that
+does not have the copy says so.
 """
 
 from __future__ import annotations
@@ -9,16 +11,23 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import Any, Final
 
-from .. import answers as a
-from .. import commands as c
-from ..errors import Refusal
-from ..ids import NO_COPY, CopyId, GroupId, NodeName
-from . import wire
-from .calls import Failed
-from .state import BACKGROUND, CachedRoute, CallRecord, ClientState, Degradation, Exchange
-from .wire import DIRECTORY, News, Turn
+from pinfold.core import answers as a
+from pinfold.core import commands as c
+from pinfold.core.client import rpc
+from pinfold.core.client.calls import Failed
+from pinfold.core.client.rpc import DIRECTORY, News, Turn
+from pinfold.core.client.state import (
+    BACKGROUND,
+    CachedRoute,
+    CallRecord,
+    ClientState,
+    Degradation,
+    Exchange,
+)
+from pinfold.core.errors import Refusal
+from pinfold.core.ids import NO_COPY, CopyId, GroupId, NodeName
 
-# ---- the cache -----------------------------------------------------------------------------------------------
+# ---- the cache
 
 
 def remember(turn: Turn, route: a.Route, near: NodeName, term: int, revision: int) -> None:
@@ -31,7 +40,10 @@ def remember(turn: Turn, route: a.Route, near: NodeName, term: int, revision: in
 
 
 def _keep(turn: Turn, table: OrderedDict[GroupId, Any], group: GroupId, value: Any) -> None:
-    """As the most recent. An entry is replaced where it is: other threads look at it (`is_news`), and may not miss it."""
+    """As the most recent.
+
+    An entry is replaced where it is: other threads look at it (`is_news`), and may not miss it.
+    """
     table[group] = value
     table.move_to_end(group)
     if len(table) > turn.config.routes_max:
@@ -47,22 +59,31 @@ def recall(turn: Turn, group: GroupId) -> CachedRoute | None:
 
 
 def forget(turn: Turn, group: GroupId, copy: CopyId = NO_COPY) -> None:
-    """Drop the route (of this copy, if one is named). What it led to is still the oldest that may be read."""
+    """Drop the route (of this copy, if one is named).
+
+    What it led to is still the oldest that may be read.
+    """
     known = turn.state.routes.get(group)
-    if known is not None and (copy in (NO_COPY, known.route.copy) or _is_replica(known.route, copy)):
+    if known is not None and (
+        copy in (NO_COPY, known.route.copy) or _is_replica(known.route, copy)
+    ):
         _keep(turn, turn.state.left, group, known.route.copy.revision)
         del turn.state.routes[group]
 
 
 def is_news(state: ClientState, group: GroupId, copy: CopyId) -> bool:
-    """May this copy, which lies at hand, be read without asking anybody? Not if this client knows that there was a newer one.
+    """May this copy, which lies at hand, be read without asking anybody? Not if this client knows
+    that there was a newer one.
 
-    Other threads ask this in the middle of a step. A group that changes tables is in the new one before it leaves the old one.
+    Other threads ask this in the middle of a step. A group that changes tables is in the new one
+    before it leaves the old one.
     """
     before = state.left.get(group, 0)
     known = state.routes.get(group)
     left = max(before, state.left.get(group, 0))
-    return copy.revision >= left and (known is None or copy >= known.route.copy or _is_replica(known.route, copy))
+    return copy.revision >= left and (
+        known is None or copy >= known.route.copy or _is_replica(known.route, copy)
+    )
 
 
 def _is_replica(route: a.Route, copy: CopyId) -> bool:
@@ -85,7 +106,7 @@ def learn(turn: Turn, body: c.Body, answer: a.ItemAnswer, term: int) -> None:
         forget(turn, answer.group, answer.copy)
 
 
-# ---- asking for routes ---------------------------------------------------------------------------------------
+# ---- asking for routes
 
 
 def seek(turn: Turn, record: CallRecord, group: GroupId, near: NodeName) -> None:
@@ -98,50 +119,77 @@ def ask_for_routes(turn: Turn) -> None:
     """One `Locate` for all. Reads are not noted there: the nodes tell of them."""
     size = turn.config.locate_max
     for near, seekers in turn.seeking.items():
-        wanted = [(call, group) for call, group in seekers if call in turn.state.calls and turn.state.calls[call].step == "seek"]
+        wanted = [
+            (call, group)
+            for call, group in seekers
+            if call in turn.state.calls and turn.state.calls[call].step == "seek"
+        ]
         for at in range(0, len(wanted), size):
             sharers = tuple(wanted[at : at + size])
             groups = tuple(dict.fromkeys([group for _, group in sharers]))
-            message = c.Locate(turn.config.client, turn.token(), groups, prefix=False, touch=False, near=near)
+            message = c.Locate(
+                turn.config.client, turn.token(), groups, prefix=False, touch=False, near=near
+            )
             for call, _ in sharers:
                 turn.update(turn.state.calls[call], sought=message.token)
-            wire.ask(turn, BACKGROUND, "seek", DIRECTORY, message, sharers=sharers)
+            rpc.ask(turn, BACKGROUND, "seek", DIRECTORY, message, sharers=sharers)
     turn.seeking = {}
 
 
 def is_wanted(turn: Turn, exchange: Exchange) -> bool:
     """Whether a call still waits for this `Locate`."""
     calls = turn.state.calls
-    return any(call in calls and calls[call].sought == exchange.token for call, _ in exchange.sharers)
+    return any(
+        call in calls and calls[call].sought == exchange.token for call, _ in exchange.sharers
+    )
 
 
 def found(turn: Turn, exchange: Exchange, answer: a.QueryAnswer, term: int, revision: int) -> None:
     """The answer to a shared `Locate`, for each call that still waits for it."""
     told: dict[GroupId, Any] = {}
     if isinstance(answer, a.Located):
-        told = {route.group: route for route in answer.routes} | {missing.group: missing for missing in answer.missing}
+        told = {route.group: route for route in answer.routes} | {
+            missing.group: missing for missing in answer.missing
+        }
     for call, group in exchange.sharers:
         record = turn.state.calls.get(call)
         if record is not None and record.sought == exchange.token:
             turn.update(record, sought="")
-            turn.news.append(News(call, "seek", told.get(group, answer), term=term, revision=revision))
+            turn.news.append(
+                News(call, "seek", told.get(group, answer), term=term, revision=revision)
+            )
 
 
-# ---- degradation ---------------------------------------------------------------------------------------------
+# ---- degradation
 
 UNREACHED: Final = frozenset({"Unreachable", "BreakerOpen", "DeadlineReached", "AttemptsUsed"})
 """The directory or the node could not be reached in time."""
 
 UNREADABLE: Final = frozenset(
-    {"Unreadable", "UnknownGroup", "NotSealed", "Leaving", "NodeNotReady", "StaleCopy", "Freeing", "NotVerified",
-     "TierFailed", "Corrupt", "ManifestMismatch", "MoveInProgress"}
-)  # fmt: skip
+    {
+        "Unreadable",
+        "UnknownGroup",
+        "NotSealed",
+        "Leaving",
+        "NodeNotReady",
+        "StaleCopy",
+        "Freeing",
+        "NotVerified",
+        "TierFailed",
+        "Corrupt",
+        "ManifestMismatch",
+        "MoveInProgress",
+    }
+)
 """It was reached, and there is nothing to read now."""
 
 
 def degrade(mode: Degradation, refusal: Refusal, definite: bool, reading: bool) -> Failed:
-    """The failure that a caller is told, with the configured advice. `Degraded` says that nothing has happened, so it never
-    takes the place of a failure whose outcome is not known."""
+    """The failure that a caller is told, with the configured advice.
+
+    `Degraded` says that nothing has happened, so it never takes the place of a failure whose
+    outcome is not known.
+    """
     if refusal.reason == "Recompute":
         return Failed(refusal, definite, "recompute")
     if refusal.reason not in UNREACHED and not (reading and refusal.reason in UNREADABLE):
@@ -156,4 +204,11 @@ def degrade(mode: Degradation, refusal: Refusal, definite: bool, reading: bool) 
 
 
 def _degraded(mode: str, refusal: Refusal) -> Refusal:
-    return Refusal("Degraded", f"{mode}: {refusal}", refusal.row, refusal.check, refusal.holder, refusal.retry_after_ms)
+    return Refusal(
+        "Degraded",
+        f"{mode}: {refusal}",
+        refusal.row,
+        refusal.check,
+        refusal.holder,
+        refusal.retry_after_ms,
+    )

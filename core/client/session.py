@@ -1,56 +1,72 @@
-"""The client's session: opened at first need, renewed while it is needed. It is over when the directory says so, or is silent for
-too long. Commands with a number may then have happened or not; those without one go on in the next session.
+"""The client's session: opened at first need, renewed while it is needed.
 
-Expiry is counted by the directory's clock alone. Our clock only decides when to renew, and when an idle session is replaced by a
-new one (rule 7).
+It is over when the directory says so, or is silent for too long. Commands with a number may then
+have happened or not; those without one go on in the next session.
+
+Expiry is counted by the directory's clock alone. Our clock only decides when to renew, and when an
+idle session is replaced by a new one (rule 7).
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-from .. import answers as a
-from .. import commands as c
-from ..errors import Refusal
-from ..evolve import evolve
-from ..ids import HoldId
-from . import wire
-from .holds import forget, release
-from .state import BACKGROUND, Exchange, Held, Session, SessionPhase
-from .wire import DIRECTORY, News, Turn
+from pinfold.core import answers as a
+from pinfold.core import commands as c
+from pinfold.core.client import rpc
+from pinfold.core.client.holds import forget, release
+from pinfold.core.client.rpc import DIRECTORY, News, Turn
+from pinfold.core.client.state import BACKGROUND, Exchange, Held, Session, SessionPhase
+from pinfold.core.errors import Refusal
+from pinfold.core.evolve import evolve
+from pinfold.core.ids import HoldId
 
 SILENT: Final = Refusal("SessionEnded", "session abandoned: the directory is not responding")
 CLOSED: Final = Refusal("SessionEnded", "closed by the caller")
 
 
 def goes_on(refusal: Refusal) -> bool:
-    """Whether a call that takes several steps can begin anew in the next session: whatever it had is gone."""
+    """Whether a call that takes several steps can begin anew in the next session: whatever it had
+    is gone.
+    """
     return refusal.reason == "SessionEnded" and refusal != CLOSED
 
 
 def needed(turn: Turn) -> bool:
     """Whether the lease has to be renewed."""
     state = turn.state
-    return bool(turn.config.keep_session or state.calls or state.numbers or state.releases or state.holds)
+    return bool(
+        turn.config.keep_session or state.calls or state.numbers or state.releases or state.holds
+    )
 
 
 def forget_if_lapsed(turn: Turn) -> None:
-    """An idle session that was not renewed may be over; it has nothing, so that a new one is as good."""
+    """An idle session that was not renewed may be over; it has nothing, so that a new one is as
+    good.
+    """
     state, session = turn.state, turn.state.session
     idle = not (state.numbers or state.holds or state.releases or turn.config.keep_session)
-    if session.phase is SessionPhase.OPEN and idle and turn.now - session.renewed_at >= session.lease_ms * 2 // 3:
+    if (
+        session.phase is SessionPhase.OPEN
+        and idle
+        and turn.now - session.renewed_at >= session.lease_ms * 2 // 3
+    ):
         state.session = Session(opening=session.opening + 1)
 
 
 def open_session(turn: Turn) -> None:
     state, config = turn.state, turn.config
-    leaving = bool(config.session_name) and any(exchange.slot == "bye" for exchange in state.exchanges.values())
+    leaving = bool(config.session_name) and any(
+        exchange.slot == "bye" for exchange in state.exchanges.values()
+    )
     if state.session.phase is SessionPhase.NONE and not leaving:
         state.session = evolve(state.session, phase=SessionPhase.OPENING)
         token = f"{config.boot}.session.{state.session.opening}"
         join = config.join_session or state.has_resumed
-        message = c.OpenSession(config.client, token, config.session_name, config.lease_ms, state.session.over, join)
-        wire.ask(turn, BACKGROUND, "open", DIRECTORY, message)
+        message = c.OpenSession(
+            config.client, token, config.session_name, config.lease_ms, state.session.over, join
+        )
+        rpc.ask(turn, BACKGROUND, "open", DIRECTORY, message)
 
 
 def stop_opening(turn: Turn) -> None:
@@ -65,9 +81,16 @@ def opened(turn: Turn, exchange: Exchange, answer: a.QueryAnswer) -> None:
     elif isinstance(answer, a.SessionOpened):
         begun, lease = exchange.started, answer.lease_ms
         state.session = Session(
-            SessionPhase.OPEN, state.session.opening, answer.session, lease, begun, begun + lease // 3, found=answer.holds
+            SessionPhase.OPEN,
+            state.session.opening,
+            answer.session,
+            lease,
+            begun,
+            begun + lease // 3,
+            found=answer.holds,
         )
-        if state.has_resumed or not turn.config.join_session:  # else somebody else has the name, and gives them back
+        # Else somebody else has the name, and gives them back.
+        if state.has_resumed or not turn.config.join_session:
             state.holds.update({line.hold: Held(line.kind, line.request) for line in answer.holds})
         turn.wake(state.session.renew_at)
         state.next_sequence, state.has_resumed = 1, True
@@ -78,7 +101,8 @@ def opened(turn: Turn, exchange: Exchange, answer: a.QueryAnswer) -> None:
     elif isinstance(answer, a.Refused):
         state.session = Session(opening=state.session.opening + 1)
         if answer.refusal.reason == "SessionEnded":
-            return  # this token's session has been and gone; the next pump opens one with a new token
+            # This token's session has been and gone; the next pump opens one with a new token.
+            return
         lose(turn, tuple(state.holds))
         state.releases.clear()
         waiting = list(state.queue)
@@ -96,7 +120,14 @@ def renew(turn: Turn) -> None:
     turn.wake(state.session.renew_at)
     if not any(exchange.slot == "keep" for exchange in state.exchanges.values()):
         message = c.KeepAlive(turn.config.client, turn.token(), state.session.id)
-        wire.ask(turn, BACKGROUND, "keep", DIRECTORY, message, give_up=turn.now + turn.config.background_ms)
+        rpc.ask(
+            turn,
+            BACKGROUND,
+            "keep",
+            DIRECTORY,
+            message,
+            give_up=turn.now + turn.config.background_ms,
+        )
 
 
 def kept(turn: Turn, exchange: Exchange, answer: a.QueryAnswer) -> None:
@@ -105,13 +136,18 @@ def kept(turn: Turn, exchange: Exchange, answer: a.QueryAnswer) -> None:
     if isinstance(answer, a.KeptAlive) and answer.session == state.session.id:
         third = max(1, answer.lease_ms // 3)
         state.session = evolve(
-            state.session, lease_ms=answer.lease_ms, renewed_at=exchange.started, renew_at=exchange.started + third
+            state.session,
+            lease_ms=answer.lease_ms,
+            renewed_at=exchange.started,
+            renew_at=exchange.started + third,
         )
         turn.wake(state.session.renew_at)
-        for hold in answer.lost:  # the directory keeps a lost hold until it is told that we have heard, whosever it was
+        # The directory keeps a lost hold until it is told that we have heard, whosever it was.
+        for hold in answer.lost:
             if hold in state.holds:
                 release(turn, hold)
-            elif hold.session != answer.session and hold not in state.lost_holds:  # of our own, the answer may still come
+            elif hold.session != answer.session and hold not in state.lost_holds:
+                # Of our own, the answer may still come.
                 state.releases.append(c.Unpin(hold))
         forget(turn, answer.lost)
         lose(turn, answer.lost)
@@ -128,19 +164,26 @@ def lose(turn: Turn, lost: tuple[HoldId, ...]) -> None:
 
 
 def session_over(turn: Turn, refusal: Refusal) -> None:
-    """The session is gone, and all its holds with it. Commands with a number may have happened or not; those without one go on in
-    the next session."""
+    """The session is gone, and all its holds with it.
+
+    Commands with a number may have happened or not; those without one go on in the next session.
+    """
     state = turn.state
     if state.session.id:
         turn.count("sessions_ended")
     lose(turn, tuple(state.holds))
     state.releases.clear()
-    for item in [item for number in state.numbers.values() for item in number.items if item.owner != BACKGROUND]:
+    for item in [
+        item
+        for number in state.numbers.values()
+        for item in number.items
+        if item.owner != BACKGROUND
+    ]:
         turn.update(state.calls[item.owner], sequence=0)
         turn.news.append(News(item.owner, item.slot, refusal, definite=False))
     state.numbers.clear()
     for exchange in [e for e in state.exchanges.values() if e.slot in ("open", "keep", "close")]:
-        wire.drop(turn, exchange)
+        rpc.drop(turn, exchange)
         if exchange.owner != BACKGROUND:
             turn.news.append(News(exchange.owner, exchange.slot, refusal))
     state.session = Session(opening=state.session.opening + 1)
@@ -151,13 +194,14 @@ def session_over(turn: Turn, refusal: Refusal) -> None:
 
 
 def abandon_session(turn: Turn, refusal: Refusal = SILENT) -> None:
-    """A number without an answer for too long blocks all later ones. Give the session up: its lease ends its holds.
+    """A number without an answer for too long blocks all later ones. Give the session up: its lease
+    ends its holds.
 
-    Under a name, holds would stay that were in answers which never came. So `CloseSession` is repeated until it is answered, and
-    `open_session` waits for that.
+    Under a name, holds would stay that were in answers which never came. So `CloseSession` is
+    repeated until it is answered, and `open_session` waits for that.
     """
     session = turn.state.session.id
     session_over(turn, refusal)
     message = c.CloseSession(turn.config.client, turn.token(), session)
     give_up = 0 if turn.config.session_name else turn.now + turn.config.background_ms
-    wire.ask(turn, BACKGROUND, "bye", DIRECTORY, message, give_up=give_up)
+    rpc.ask(turn, BACKGROUND, "bye", DIRECTORY, message, give_up=give_up)

@@ -1,18 +1,23 @@
-"""Steers puts away from a node behind a slow link. Its heartbeats are small and arrive in time, so only writers can notice."""
+"""Steers puts away from a node behind a slow link.
+
+Its heartbeats are small and arrive in time, so only writers can notice.
+"""
 
 from __future__ import annotations
 
 from typing import Final
 
-from ..ids import NodeName
-from .wire import Turn
+from pinfold.core.client.rpc import Turn
+from pinfold.core.ids import NodeName
 
 SAMPLE_BYTES_MIN: Final = 32 * 1024
 """Smaller writes say nothing about bandwidth."""
 BASE_MS, BYTES_PER_MS = 25, 10_000
 """A write is slow if it takes longer than this latency and rate explain."""
 SLOW_WRITES, AVOID_MS = 3, 10_000
-"""After this many slow writes in a row, a node is avoided for this long. The next write then tests it again."""
+"""After this many slow writes in a row, a node is avoided for this long. The next write then tests
+it again.
+"""
 
 
 def note_write(turn: Turn, node: NodeName, size: int, began: int) -> None:
@@ -24,7 +29,9 @@ def note_write(turn: Turn, node: NodeName, size: int, began: int) -> None:
     if len(writes) > turn.config.peers_max:
         del writes[next(iter(writes))]
     if is_slow or node in turn.state.slow_nodes:
-        turn.state.slow_nodes = tuple([name for name, (count, _) in writes.items() if count >= SLOW_WRITES])
+        turn.state.slow_nodes = tuple(
+            [name for name, (count, _) in writes.items() if count >= SLOW_WRITES]
+        )
 
 
 def avoided(turn: Turn) -> tuple[NodeName, ...]:
@@ -32,4 +39,6 @@ def avoided(turn: Turn) -> tuple[NodeName, ...]:
     writes, slow = turn.state.slow_writes, turn.state.slow_nodes
     if 2 * len(slow) > len(writes):
         return ()
-    return tuple([node for node in slow if node in writes and turn.now - writes[node][1] < AVOID_MS])
+    return tuple(
+        [node for node in slow if node in writes and turn.now - writes[node][1] < AVOID_MS]
+    )

@@ -1,8 +1,10 @@
-"""The client machine's records: what it has asked, what it holds, what it believes; and its configuration.
+"""The client machine's records: what it has asked, what it holds, what it believes; and its
+configuration.
 
-Records are treated as frozen: a change puts a new record into a table. Only those of calls and exchanges are changed where they
-are, and `copy` copies them.
-Who waits for what is always in here, never in a closure: a call names the number, the exchanges or the instant it waits for.
+Records are treated as frozen: a change puts a new record into a table. Only those of calls and
+exchanges are changed where they are, and `copy` copies them.
+Who waits for what is always in here, never in a closure: a call names the number, the exchanges or
+the instant it waits for.
 """
 
 from __future__ import annotations
@@ -13,16 +15,18 @@ from typing import Any
 
 from attrs import define, field
 
-from ..answers import HoldLine, Route
-from ..commands import Batch, Body, Unpin, Unref
-from ..errors import Refusal
-from ..evolve import evolve
-from ..ids import CopyId, GroupId, HoldId, HoldKind, NodeName, Peer, SessionId, Tier
-from .calls import CallId, Done, Op
-from .pacing import Breaker, BreakerLimits, TokenBucket, full
+from pinfold.core.answers import HoldLine, Route
+from pinfold.core.client.calls import CallId, Done, Op
+from pinfold.core.client.pacing import Breaker, BreakerLimits, TokenBucket, full
+from pinfold.core.commands import Batch, Body, Unpin, Unref
+from pinfold.core.errors import Refusal
+from pinfold.core.evolve import evolve
+from pinfold.core.ids import CopyId, GroupId, HoldId, HoldKind, NodeName, Peer, SessionId, Tier
 
 BACKGROUND: CallId = ""
-"""The owner of what nobody waits for any more: cancels, releases, aborts, the session's own messages."""
+"""The owner of what nobody waits for any more: cancels, releases, aborts, the session's own
+messages.
+"""
 
 
 class Degradation(IntEnum):
@@ -33,14 +37,18 @@ class Degradation(IntEnum):
     RECOMPUTE = 1
     """Fail the call and advise recomputing the group."""
     LOCAL_ONLY = 2
-    """Read from the near node using cached routes, without contacting the directory. Changes are refused."""
+    """Read from the near node using cached routes, without contacting the directory. Changes are
+    refused.
+    """
     REFUSE = 3
     """Fail with `Degraded`: the caller should reject the request (for example, a long context)."""
 
 
 @define(frozen=True)
 class ClientConfig:
-    """Client configuration, in ms and bytes. A field's docstring is the description of its setting."""
+    """Client configuration, in ms and bytes. A field's docstring is the description of its
+    setting.
+    """
 
     client: Peer
     """This client's transport address, `client/<token>`."""
@@ -55,7 +63,9 @@ class ClientConfig:
     join_session: bool = False
     """Join the existing sessions of that name instead of replacing them."""
     lease_ms: int = 10_000
-    """Session lease. The directory releases a client's holds after this long without a keepalive."""
+    """Session lease. The directory releases a client's holds after this long without a
+    keepalive.
+    """
     keep_session: bool = False
     """Keep the session alive even when there are no calls and no holds."""
     near: NodeName = NodeName("")
@@ -72,17 +82,24 @@ class ClientConfig:
     backoff_max_ms: int = 2_000
     """Longest retry delay."""
     await_slice_ms: int = 1_000
-    """Duration of one long poll (`Await`) at the directory. Bounds the delay caused by a lost response."""
+    """Duration of one long poll (`Await`) at the directory. Bounds the delay caused by a lost
+    response.
+    """
     reserve_wait_ms: int = 2_000
-    """How long a write retries at a node that has not yet received the directory's reservation for it."""
+    """How long a write retries at a node that has not yet received the directory's reservation for
+    it.
+    """
     background_ms: int = 60_000
-    """How long a background cancel, release or abort is retried. The client then abandons its session, and lease expiry releases
-    the session's holds."""
+    """How long a background cancel, release or abort is retried. The client then abandons its
+    session, and lease expiry releases the session's holds.
+    """
 
     calls_max: int = 16_384
     """Maximum calls in flight."""
     queue_max: int = 16_384
-    """Maximum commands waiting for a sequence number. Releases may exceed it, by at most one per hold."""
+    """Maximum commands waiting for a sequence number. Releases may exceed it, by at most one per
+    hold.
+    """
     window: int = 32
     """Maximum unacknowledged sequence numbers. Must not exceed `directory.window`."""
     batch_max: int = 256
@@ -129,21 +146,32 @@ class ClientConfig:
     read_window: int = 8
     """Maximum read requests in flight per get."""
     flight_bytes_max: int = 64 << 20
-    """Maximum bytes in flight to and from one node, across all calls. May be exceeded by one request."""
+    """Maximum bytes in flight to and from one node, across all calls. May be exceeded by one
+    request.
+    """
     degradation: Degradation = Degradation.ERROR
-    """Behavior when the cluster is unreachable: `error` fails the call, `recompute` also advises recomputing, `local_only` reads
-    from `client.near` using cached routes, and `refuse` fails with `Degraded`."""
+    """Behavior when the cluster is unreachable: `error` fails the call, `recompute` also advises
+    recomputing, `local_only` reads from `client.near` using cached routes, and `refuse` fails with
+    `Degraded`.
+    """
     wait_joined: bool = True
-    """When another client is writing the same group, a put waits until it is readable. If false, it fails with `NotSealed`."""
+    """When another client is writing the same group, a put waits until it is readable. If false, it
+    fails with `NotSealed`.
+    """
     host: str = ""
-    """A label of this host. New chains prefer nodes with the writer's label. Empty: derived from the kernel's boot ID."""
+    """A label of this host. New chains prefer nodes with the writer's label. Empty: derived from
+    the kernel's boot ID.
+    """
     optimistic_reads: bool = True
     """Deprecated, and without effect: a read takes a pin only if the caller asks for one."""
 
 
 @define
 class Timer:
-    """When to act on something that was sent. `waiting`: an answer is due; else: it is to be sent (again) then."""
+    """When to act on something that was sent.
+
+    `waiting`: an answer is due; else: it is to be sent (again) then.
+    """
 
     due: int
     attempts: int = 0
@@ -152,7 +180,10 @@ class Timer:
 
 @define
 class Queued:
-    """A command that has no number yet, so surely nothing of it has happened. `alone`: it shares its number with none."""
+    """A command that has no number yet, so surely nothing of it has happened.
+
+    `alone`: it shares its number with none.
+    """
 
     owner: CallId
     slot: str
@@ -162,8 +193,9 @@ class Queued:
 
 @define
 class Numbered:
-    """One number without an answer, and whose commands it stands for. `cancelled`: `Cancel` is sent in place of `body` now.
-    `early`: was told `Early`.
+    """One number without an answer, and whose commands it stands for.
+
+    `cancelled`: `Cancel` is sent in place of `body` now. `early`: was told `Early`.
 
     `give_up` 0: its owners' deadlines bound it.
     """
@@ -192,7 +224,8 @@ class Numbered:
 
 @define
 class Exchange:
-    """A message with a token, repeated as it is until its answer comes. `target` "" is the directory.
+    """A message with a token, repeated as it is until its answer comes. `target` "" is the
+    directory.
 
     `slot` says which step of its owner it belongs to. `give_up` 0: its owner's deadline bounds it.
     """
@@ -222,8 +255,11 @@ class SessionPhase(IntEnum):
 
 @define
 class Session:
-    """`opening` rises with each session that has ended, so that a token never opens two. `renewed_at`: when the last answered
-    opening or renewal was sent; the lease counts from then or later."""
+    """`opening` rises with each session that has ended, so that a token never opens two.
+
+    `renewed_at`: when the last answered opening or renewal was sent; the lease counts from then or
+    later.
+    """
 
     phase: SessionPhase = SessionPhase.NONE
     opening: int = 1
@@ -270,8 +306,11 @@ class Part:
 
 @define
 class CallRecord:
-    """A call without an answer. It waits for its number (`queued` or `sequence`), for `tokens`, for a route (`sought`), for
-    `sleep_until`, or for room on the way to a node (`stalled`)."""
+    """A call without an answer.
+
+    It waits for its number (`queued` or `sequence`), for `tokens`, for a route (`sought`), for
+    `sleep_until`, or for room on the way to a node (`stalled`).
+    """
 
     call: CallId
     op: Op
@@ -294,7 +333,9 @@ class CallRecord:
     """Taken for this call; released when it ends, unless handed over."""
     route: Route | None = None
     promise: str = ""
-    """Under this token the directory tells when what is being written can be read; among `tokens` once that has begun."""
+    """Under this token the directory tells when what is being written can be read; among `tokens`
+    once that has begun.
+    """
     writing: Peer | None = None
     """The node at which `copy` is being written; told `AbortWrite` unless the put succeeds."""
     copy: CopyId | None = None
@@ -317,7 +358,10 @@ class CallRecord:
 
 @define
 class ClientState:
-    """All there is. `(term, revision)` is the newest truth used so far: older answers to queries are asked again."""
+    """All there is.
+
+    `(term, revision)` is the newest truth used so far: older answers to queries are asked again.
+    """
 
     random: int
     calls_bucket: TokenBucket
@@ -327,7 +371,9 @@ class ClientState:
     """Index into `config.directories`."""
     session: Session = field(factory=Session)
     has_resumed: bool = False
-    """Our first session has taken its place in our name. Later ones end nobody: whoever came after us may be at work."""
+    """Our first session has taken its place in our name. Later ones end nobody: whoever came after
+    us may be at work.
+    """
     next_sequence: int = 1
     term: int = 0
     revision: int = 0
@@ -341,13 +387,16 @@ class ClientState:
     holds: dict[HoldId, Held] = field(factory=dict)
     """HOLD-1 as far as this client knows: handed to callers, or in use by calls."""
     lost_holds: tuple[HoldId, ...] = ()
-    """Ended by the directory or with their session; the newest last, the oldest forgotten at the limit."""
+    """Ended by the directory or with their session; the newest last, the oldest forgotten at the
+    limit.
+    """
     routes: OrderedDict[GroupId, CachedRoute] = field(factory=OrderedDict)
     """The least recently used first."""
     left: OrderedDict[GroupId, int] = field(factory=OrderedDict)
-    """Groups without a route that this client has had moved or evicted, or whose route was of no use any more, and a revision: an
-    older copy is not read without asking, wherever it still lies. Until a route is known again; the oldest are forgotten at
-    `routes_max`."""
+    """Groups without a route that this client has had moved or evicted, or whose route was of no
+    use any more, and a revision: an older copy is not read without asking, wherever it still lies.
+    Until a route is known again; the oldest are forgotten at `routes_max`.
+    """
     breakers: dict[Peer, Breaker] = field(factory=dict)
     """Peers that have failed since their last answer."""
     heard: dict[Peer, int] = field(factory=dict)
@@ -362,7 +411,9 @@ class ClientState:
     node_names: dict[Peer, NodeName] = field(factory=dict)
     """Of the nodes that this client has written to."""
     old_sessions: tuple[SessionId, ...] = ()
-    """Sessions that held something in a replaced cluster. Using such an ID again would make old hold IDs valid."""
+    """Sessions that held something in a replaced cluster. Using such an ID again would make old
+    hold IDs valid.
+    """
     refreshing: dict[GroupId, None] = field(factory=dict)
     """Groups whose routes the first read after `refresh_at` looks up again."""
     refresh_at: int = 0
@@ -380,7 +431,11 @@ class ClientState:
             setattr(new, name, getattr(self, name).copy())
         new.calls = {call: evolve(record) for call, record in self.calls.items()}
         new.exchanges = {token: evolve(exchange) for token, exchange in self.exchanges.items()}
-        new.refreshing, new.refresh_at, new.replicating = self.refreshing.copy(), self.refresh_at, self.replicating.copy()
+        new.refreshing, new.refresh_at, new.replicating = (
+            self.refreshing.copy(),
+            self.refresh_at,
+            self.replicating.copy(),
+        )
         new.slow_writes, new.slow_nodes = self.slow_writes.copy(), self.slow_nodes
         new.stalled = {peer: calls.copy() for peer, calls in self.stalled.items()}
         return new
@@ -391,10 +446,31 @@ class ClientState:
         return next(iter(self.numbers), self.next_sequence)
 
 
-_TABLES = ("numbers", "queue", "releases", "holds", "routes", "left", "breakers", "heard", "flights", "counters", "node_names")
+_TABLES = (
+    "numbers",
+    "queue",
+    "releases",
+    "holds",
+    "routes",
+    "left",
+    "breakers",
+    "heard",
+    "flights",
+    "counters",
+    "node_names",
+)
 _SCALARS = (
-    "tokens", "directory", "session", "has_resumed", "next_sequence", "term", "revision", "lost_holds", "alarm", "old_sessions",
-)  # fmt: skip
+    "tokens",
+    "directory",
+    "session",
+    "has_resumed",
+    "next_sequence",
+    "term",
+    "revision",
+    "lost_holds",
+    "alarm",
+    "old_sessions",
+)
 
 
 def fresh(config: ClientConfig) -> ClientState:
@@ -402,10 +478,15 @@ def fresh(config: ClientConfig) -> ClientState:
 
 
 def audit(state: ClientState, config: ClientConfig) -> tuple[str, ...]:
-    """What is wrong with a state: always nothing. Every call has something that will wake it, no table exceeds its limit,
-    and every number, exchange and hold belongs to somebody (ANSWER-1, ONCE-1, HOLD-1 on the client's side)."""
+    """What is wrong with a state: always nothing.
+
+    Every call has something that will wake it, no table exceeds its limit, and every number,
+    exchange and hold belongs to somebody (ANSWER-1, ONCE-1, HOLD-1 on the client's side).
+    """
     wrong: list[str] = []
-    if list(state.numbers) != sorted(state.numbers) or any(n >= state.next_sequence for n in state.numbers):
+    if list(state.numbers) != sorted(state.numbers) or any(
+        n >= state.next_sequence for n in state.numbers
+    ):
         wrong.append("sequence numbers out of order")
     if state.numbers and state.next_sequence - state.low > config.window:
         wrong.append("more sequence numbers in flight than the window allows")
@@ -413,12 +494,23 @@ def audit(state: ClientState, config: ClientConfig) -> tuple[str, ...]:
     for call, record in state.calls.items():
         if record.queued != (call in queued):
             wrong.append(f"call {call}: queued is {record.queued}")
-        if not (record.queued or record.sequence or record.tokens or record.sought or record.stalled or record.sleep_until):
+        if not (
+            record.queued
+            or record.sequence
+            or record.tokens
+            or record.sought
+            or record.stalled
+            or record.sleep_until
+        ):
             wrong.append(f"call {call} waits for nothing in step {record.step}")
         if record.sequence and call not in state.numbers[record.sequence].owners:
             wrong.append(f"call {call} waits for another call's sequence number")
         waits_for = (*record.tokens, *([record.sought] if record.sought else ()))
-        wrong.extend(f"call {call} waits for a lost exchange {t}" for t in waits_for if t not in state.exchanges)
+        wrong.extend(
+            f"call {call} waits for a lost exchange {t}"
+            for t in waits_for
+            if t not in state.exchanges
+        )
         if record.stalled and call not in state.stalled.get(record.stalled, ()):
             wrong.append(f"call {call} waits for capacity but is not queued")
         if record.hold is not None and record.hold not in state.holds:

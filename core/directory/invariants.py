@@ -1,8 +1,9 @@
-"""What must be true of a directory, as named functions (`specs/invariants.md` says where each is checked and what breaks it).
+"""What must be true of a directory, as named functions (`specs/invariants.md` says where each is
+checked and what breaks it).
 
-Three shapes: `check_group` on one record, after every step that touched it; `check_all` on a whole directory, every N steps and
-at the end of runs; `check_progress` on two states of one directory, for what may never go back. Each raises `InvariantViolation`
-with its id; nobody catches it.
+Three shapes: `check_group` on one record, after every step that touched it; `check_all` on a whole
+directory, every N steps and at the end of runs; `check_progress` on two states of one directory,
+for what may never go back. Each raises `InvariantViolation` with its id; nobody catches it.
 """
 
 from __future__ import annotations
@@ -12,67 +13,95 @@ from collections.abc import Collection, Mapping
 from itertools import chain
 from typing import Any, Final
 
-from ..answers import Refused
-from ..errors import DOOR, InvariantViolation
-from ..ids import FREEING, NO_COPY, CopyId, GroupId, Reason, Role, State
-from .holds import parts_of
-from .indexes import is_offloaded, left_to_do, route
-from .ledger import NO_COPIES, authority_of, copy_in
-from .quotas import copies_counted, counts, quota_of
-from .ranking import ranks_of
-from .rows import Known, can_be_heir, is_readable
-from .state import OWN, Copy, DirectoryConfig, DirectoryState, Group, Lease
-from .table import MOVING, READABLE, On, find
+from pinfold.core.answers import Refused
+from pinfold.core.directory.policy.ranking import ranks_of
+from pinfold.core.directory.records.holds import parts_of
+from pinfold.core.directory.records.indexes import is_offloaded, left_to_do, route
+from pinfold.core.directory.records.ledger import NO_COPIES, authority_of, copy_in
+from pinfold.core.directory.records.quotas import copies_counted, counts, quota_of
+from pinfold.core.directory.records.table import MOVING, READABLE, On, find
+from pinfold.core.directory.records.transitions import Known, can_be_heir, is_readable
+from pinfold.core.directory.state import OWN, Copy, DirectoryConfig, DirectoryState, Group, Lease
+from pinfold.core.errors import DOOR, InvariantViolation
+from pinfold.core.ids import FREEING, NO_COPY, CopyId, GroupId, Reason, Role, State
 
 
-def _fail(invariant: str, what: str, state: DirectoryState, group_id: GroupId | None = None) -> None:
+def _fail(
+    invariant: str, what: str, state: DirectoryState, group_id: GroupId | None = None
+) -> None:
     story: list[str] = []
     if group_id is not None:
         group = state.groups.get(group_id)
         if group is not None:
             story.append(
-                f"group {group_id.hex()[:8]} {group.state.name} epoch {group.epoch} version {group.version} "
-                f"target {group.target} source {group.source} reason {group.reason.name}"
+                f"group {group_id.hex()[:8]} {group.state.name} epoch {group.epoch} version "
+                f"{group.version} target {group.target} source {group.source} reason "
+                f"{group.reason.name}"
             )
         story += [
-            f"copy {copy.id} {copy.role.name}{' absent' * copy.absent} at {copy.node}, pins {state.pinned.get(copy.id, 0)}"
+            (
+                f"copy {copy.id} {copy.role.name}{' absent' * copy.absent} at {copy.node}, pins "
+                f"{state.pinned.get(copy.id, 0)}"
+            )
             for copy in state.copies.get(group_id, NO_COPIES)
         ]
     raise InvariantViolation(invariant, what, tuple(story))
 
 
-# ---- local to a record ---------------------------------------------------------------------------------------
+# ---- local to a record
 
 
 def one_authority(state: DirectoryState, g: Group, copies: tuple[Copy, ...]) -> None:
-    """COPY-2: exactly one authoritative copy where the state says so, at the kind of place that the state says."""
+    """COPY-2: exactly one authoritative copy where the state says so, at the kind of place that the
+    state says.
+    """
     found = [copy for copy in copies if copy.role is Role.AUTHORITATIVE]
     carried = g.state in MOVING and g.source == NO_COPY
     wanted = 1 if g.state in READABLE and not carried else 0
     if len(found) != wanted:
         _fail("COPY-2", f"{g.state.name} with {len(found)} authoritative copies", state, g.id)
     if found and found[0].store is not (g.state in (State.REMOTE, State.MIGRATING_IN)):
-        _fail("COPY-2", f"{g.state.name}, but the authoritative copy is at {found[0].node}", state, g.id)
+        _fail(
+            "COPY-2",
+            f"{g.state.name}, but the authoritative copy is at {found[0].node}",
+            state,
+            g.id,
+        )
 
 
 def one_owner(state: DirectoryState, g: Group, copies: tuple[Copy, ...]) -> None:
-    """OWN-1: the owner of (group, epoch) is the node of the one authoritative copy; nobody else answers for it."""
-    owners = {(copy.node, copy.incarnation) for copy in copies if copy.role is Role.AUTHORITATIVE and not copy.store}
+    """OWN-1: the owner of (group, epoch) is the node of the one authoritative copy; nobody else
+    answers for it.
+    """
+    owners = {
+        (copy.node, copy.incarnation)
+        for copy in copies
+        if copy.role is Role.AUTHORITATIVE and not copy.store
+    }
     if len(owners) > 1:
         _fail("OWN-1", f"owners {sorted(owners)}", state, g.id)
 
 
 def live_move(state: DirectoryState, g: Group, copies: tuple[Copy, ...]) -> None:
-    """MOVE-1: a move names its two copies, and their roles fit. In any other state no move is named."""
+    """MOVE-1: a move names its two copies, and their roles fit.
+
+    In any other state no move is named.
+    """
     target = copy_in(copies, g.target)
-    if (g.state is State.WRITING or g.state in MOVING) != (target is not None and target.role is Role.INCOMING):
+    if (g.state is State.WRITING or g.state in MOVING) != (
+        target is not None and target.role is Role.INCOMING
+    ):
         _fail("MOVE-1", "the target does not fit the state", state, g.id)
     if g.target != NO_COPY and target is None:
         _fail("MOVE-1", "the target is not in the list", state, g.id)
     source = copy_in(copies, g.source)
-    if g.source != NO_COPY and (g.state not in MOVING or source is None or source.role is not Role.AUTHORITATIVE):
+    if g.source != NO_COPY and (
+        g.state not in MOVING or source is None or source.role is not Role.AUTHORITATIVE
+    ):
         _fail("MOVE-1", "the source is not the authoritative copy of a moving group", state, g.id)
-    if g.state in (State.EVICTING, State.EVICTED) and any(copy.role is Role.INCOMING for copy in copies):
+    if g.state in (State.EVICTING, State.EVICTED) and any(
+        copy.role is Role.INCOMING for copy in copies
+    ):
         _fail("MOVE-1", "a group being evicted has an incoming copy", state, g.id)
     if g.state is State.EVICTED and copies:
         _fail("MOVE-1", "EVICTED with copies", state, g.id)
@@ -85,16 +114,22 @@ def readable_is_sealed(state: DirectoryState, g: Group, copies: tuple[Copy, ...]
 
 
 def ids_are_unique(state: DirectoryState, g: Group, copies: tuple[Copy, ...]) -> None:
-    """COPY-3: a copy id names one holding, is not newer than the revision, and is indexed under its group alone."""
+    """COPY-3: a copy id names one holding, is not newer than the revision, and is indexed under its
+    group alone.
+    """
     for copy in copies:
         if copy.id.revision > state.meta.revision or state.group_of.get(copy.id) != g.id:
-            _fail("COPY-3", f"{copy.id} is newer than the directory or indexed elsewhere", state, g.id)
+            _fail(
+                "COPY-3", f"{copy.id} is newer than the directory or indexed elsewhere", state, g.id
+            )
     if len({copy.id for copy in copies}) != len(copies):
         _fail("COPY-3", "a copy id twice in one list", state, g.id)
 
 
 def held_is_not_freed(state: DirectoryState, g: Group, copies: tuple[Copy, ...]) -> None:
-    """USE-1, MOVE-2: a copy with a hold is not FREEING; only copies that keep bytes can be absent."""
+    """USE-1, MOVE-2: a copy with a hold is not FREEING; only copies that keep bytes can be
+    absent.
+    """
     for copy in copies:
         if copy.role is Role.FREEING and copy.id in state.pinned:
             _fail("USE-1", f"{copy.id} is FREEING under a pin", state, g.id)
@@ -135,7 +170,7 @@ def check_group(state: DirectoryState, group_id: GroupId) -> None:
             check(state, group, copies)
 
 
-# ---- the whole directory -------------------------------------------------------------------------------------
+# ---- the whole directory
 
 
 def space_adds_up(state: DirectoryState, config: DirectoryConfig) -> None:
@@ -146,15 +181,25 @@ def space_adds_up(state: DirectoryState, config: DirectoryConfig) -> None:
             used[copy.node] = used.get(copy.node, 0) + copy.slots
     if used != state.used:
         _fail("CAP-1", f"used {state.used}, recounted {used}", state)
-    capacity = {store.name: store.capacity for store in config.stores if store.name not in state.shrunk}
-    capacity.update({name: node.capacity for name, node in state.nodes.items() if node.alive and name not in state.shrunk})
+    capacity = {
+        store.name: store.capacity for store in config.stores if store.name not in state.shrunk
+    }
+    capacity.update(
+        {
+            name: node.capacity
+            for name, node in state.nodes.items()
+            if node.alive and name not in state.shrunk
+        }
+    )
     for name, limit in capacity.items():
         if used.get(name, 0) > limit:
             _fail("CAP-1", f"{name}: {used[name]} slots used of {limit}", state)
 
 
 def holds_add_up(state: DirectoryState, config: DirectoryConfig) -> None:
-    """HOLD-1, HOLD-2: counts equal live records; each names what is in a record; each has a live session."""
+    """HOLD-1, HOLD-2: counts equal live records; each names what is in a record; each has a live
+    session.
+    """
     pins: dict[Any, int] = {}
     refs: dict[Any, int] = {}
     on: dict[Any, dict[Any, None]] = {}
@@ -179,28 +224,45 @@ def holds_add_up(state: DirectoryState, config: DirectoryConfig) -> None:
                 pins[hold.copy] = pins.get(hold.copy, 0) + 1
                 if copy_in(state.copies[hold.group], hold.copy) is None:
                     _fail("HOLD-1", f"{hold.id} names unknown copy {hold.copy}", state, hold.group)
-    if pins != state.pinned or refs != state.referred or on != state.holders or count != state.holding:
+    if (
+        pins != state.pinned
+        or refs != state.referred
+        or on != state.holders
+        or count != state.holding
+    ):
         _fail("HOLD-1", "counts differ from live hold records", state)
 
 
 def answers_add_up(state: DirectoryState, config: DirectoryConfig) -> None:
-    """ONCE-1: each session keeps exactly the answers from `low` to its last applied number; none asks for that number again."""
+    """ONCE-1: each session keeps exactly the answers from `low` to its last applied number; none
+    asks for that number again.
+    """
     for session, (applied, low) in state.progress.items():
         if session not in state.sessions:
             _fail("ONCE-1", f"progress of a session {session} that has ended", state)
         if any((session, number) not in state.answers for number in range(low, applied + 1)):
             _fail("ONCE-1", f"session {session} lacks an answer between {low} and {applied}", state)
-    if len(state.answers) != sum(applied + 1 - low for applied, low in state.progress.values() if applied):
+    if len(state.answers) != sum(
+        applied + 1 - low for applied, low in state.progress.values() if applied
+    ):
         _fail("ONCE-1", "answers outside of every window", state)
     for (asker, number), answered in state.answers.items():
         if isinstance(answered.answer, Refused) and answered.answer.refusal.reason in DOOR:
             reason = answered.answer.refusal.reason
-            _fail("ONCE-1", f"number {number} of session {asker} was consumed by {reason}: its caller would retry forever", state)
+            _fail(
+                "ONCE-1",
+                f"number {number} of session {asker} was consumed by {reason}: its caller would "
+                "retry forever",
+                state,
+            )
 
 
 def indexes_agree(state: DirectoryState, config: DirectoryConfig) -> None:
-    """DUR-1: the indexes are what a restart would rebuild from the store. Soft tables name only copies and groups that are in a
-    record; otherwise they would grow without bound."""
+    """DUR-1: the indexes are what a restart would rebuild from the store.
+
+    Soft tables name only copies and groups that are in a record; otherwise they would grow without
+    bound.
+    """
     at: dict[Any, dict[Any, Any]] = {}
     group_of = {}
     unsettled, routes = {}, {}
@@ -215,20 +277,34 @@ def indexes_agree(state: DirectoryState, config: DirectoryConfig) -> None:
         elif len(copies) == 1 and _may_be_pinned(g, copies[0]):
             routes[group_id] = route(state, g, copies[0])
     linked = [g for g in state.groups.values() if g.spec.parent is not None and counts(g)]
-    freeing = [(c.node, c.slots) for copies in state.copies.values() for c in copies if c.role is FREEING]
+    freeing = [
+        (c.node, c.slots) for copies in state.copies.values() for c in copies if c.role is FREEING
+    ]
     requests = {(g.spec.request, g.id) for g in state.groups.values() if g.spec.request}
     blocks = {(block, g.id) for g in state.groups.values() for block in g.spec.block_ids}
     charged = state.charged
     if state.last_now is not None and state.recounting is None:
-        limited = [g for g in state.groups.values() if quota_of(config, g.spec.key.tenant, state.tenants)]
-        charged = {g.id: (count * g.spec.slots, count) for g in limited if (count := copies_counted(state, g))}
+        limited = [
+            g for g in state.groups.values() if quota_of(config, g.spec.key.tenant, state.tenants)
+        ]
+        charged = {
+            g.id: (count * g.spec.slots, count)
+            for g in limited
+            if (count := copies_counted(state, g))
+        }
     pairs = {
         "group_of": (group_of, state.group_of),
         "copies_at": (at, state.copies_at),
         "children": (Counter([g.spec.parent for g in linked]), state.children),
-        "offloaded": (Counter([g.spec.parent for g in linked if is_offloaded(g, state.copies[g.id])]), state.offloaded),
+        "offloaded": (
+            Counter([g.spec.parent for g in linked if is_offloaded(g, state.copies[g.id])]),
+            state.offloaded,
+        ),
         "freeing": (_sums(freeing), state.freeing),
-        "claimed": (_sums([claim for waiting in state.deferred.values() for claim in waiting.claims]), state.claimed),
+        "claimed": (
+            _sums([claim for waiting in state.deferred.values() for claim in waiting.claims]),
+            state.claimed,
+        ),
         "in_order": (sorted(state.groups), [group for part in state.in_order for group in part]),
         "listed": (
             {place: sorted(there) for place, there in at.items()},
@@ -236,15 +312,39 @@ def indexes_agree(state: DirectoryState, config: DirectoryConfig) -> None:
         ),
         "unsettled": (unsettled, state.unsettled),
         "routes": (routes, {**routes, **state.routes}),
-        "timed": ({(due, copy) for left in unsettled.values() for due, copy in left.due}, _pairs(state.timed)),
-        "writes": ({(left.writer, g) for g, left in unsettled.items() if left.writer}, _pairs(state.writes)),
-        "moves": ({(left.source, g) for g, left in unsettled.items() if left.source}, _pairs(state.moves)),
-        "unfreed": ({one for left in unsettled.values() for one in left.unfreed}, _pairs(state.unfreed)),
+        "timed": (
+            {(due, copy) for left in unsettled.values() for due, copy in left.due},
+            _pairs(state.timed),
+        ),
+        "writes": (
+            {(left.writer, g) for g, left in unsettled.items() if left.writer},
+            _pairs(state.writes),
+        ),
+        "moves": (
+            {(left.source, g) for g, left in unsettled.items() if left.source},
+            _pairs(state.moves),
+        ),
+        "unfreed": (
+            {one for left in unsettled.values() for one in left.unfreed},
+            _pairs(state.unfreed),
+        ),
         "ending": ({g for g, left in unsettled.items() if left.ends}, set(state.ending)),
-        "coming": (Counter([place for left in unsettled.values() for place in left.coming]), state.coming),
-        "leaving": (_sums([one for left in unsettled.values() for one in left.leaving]), state.leaving),
-        "taken": (_sums([(state.groups[g].spec.key.tenant, slots) for g, (slots, _) in charged.items()]), state.taken),
-        "records": (_sums([(state.groups[g].spec.key.tenant, count) for g, (_, count) in charged.items()]), state.records),
+        "coming": (
+            Counter([place for left in unsettled.values() for place in left.coming]),
+            state.coming,
+        ),
+        "leaving": (
+            _sums([one for left in unsettled.values() for one in left.leaving]),
+            state.leaving,
+        ),
+        "taken": (
+            _sums([(state.groups[g].spec.key.tenant, slots) for g, (slots, _) in charged.items()]),
+            state.taken,
+        ),
+        "records": (
+            _sums([(state.groups[g].spec.key.tenant, count) for g, (_, count) in charged.items()]),
+            state.records,
+        ),
         "by_request": (requests, _pairs(state.by_request)),
         "by_block": (blocks, _pairs(state.by_block)),
     }
@@ -252,10 +352,13 @@ def indexes_agree(state: DirectoryState, config: DirectoryConfig) -> None:
         if wanted != kept:
             _fail("DUR-1", f"index {name} differs from the records", state)
     soft: tuple[tuple[str, Collection[Any], Collection[Any]], ...] = (
-        ("ordered", state.ordered, group_of), ("hints", state.hints, group_of), ("access", state.access, state.groups),
+        ("ordered", state.ordered, group_of),
+        ("hints", state.hints, group_of),
+        ("access", state.access, state.groups),
         ("idle", state.idle, {**state.nodes, **state.marks}),
-        ("links", state.links, state.nodes), ("numbers", state.numbers, state.nodes),
-    )  # fmt: skip
+        ("links", state.links, state.nodes),
+        ("numbers", state.numbers, state.nodes),
+    )
     for name, remembered, known in soft:
         if any(key not in known for key in remembered):
             _fail("DUR-1", f"{name} has an entry without a record", state)
@@ -264,16 +367,31 @@ def indexes_agree(state: DirectoryState, config: DirectoryConfig) -> None:
 
 
 def _order_agrees(state: DirectoryState, config: DirectoryConfig) -> None:
-    """The eviction order follows from records, holds and statistics. A tenant's own index starts with its first priority."""
+    """The eviction order follows from records, holds and statistics.
+
+    A tenant's own index starts with its first priority.
+    """
     entries: dict[Any, list[Any]] = {}
     for scope, rank in chain.from_iterable(state.ranks.values()):
         entries.setdefault(scope, []).append(rank)
-    kept = {scope: (list(chain.from_iterable(parts)), state.evictable[scope]) for scope, parts in state.order.items()}
-    if kept != {scope: (sorted(ranks), sum([rank[-2] for rank in ranks])) for scope, ranks in entries.items()}:
+    kept = {
+        scope: (list(chain.from_iterable(parts)), state.evictable[scope])
+        for scope, parts in state.order.items()
+    }
+    if kept != {
+        scope: (sorted(ranks), sum([rank[-2] for rank in ranks]))
+        for scope, ranks in entries.items()
+    }:
         _fail("DUR-1", "index order differs from the ranks", state)
     for g in [g for g in state.groups.values() if g.id not in state.unranked]:
-        for scope, _ in set(ranks_of(state, config, g)).symmetric_difference(state.ranks.get(g.id, ())):
-            if isinstance(scope, str) or not scope or (state.recounting is None and quota_of(config, scope[1], state.tenants)):
+        for scope, _ in set(ranks_of(state, config, g)).symmetric_difference(
+            state.ranks.get(g.id, ())
+        ):
+            if (
+                isinstance(scope, str)
+                or not scope
+                or (state.recounting is None and quota_of(config, scope[1], state.tenants))
+            ):
                 _fail("DUR-1", "index ranks differs from the records", state, g.id)
 
 
@@ -295,13 +413,21 @@ def _sums(slots: Collection[tuple[str, int]]) -> Counter[str]:
 
 
 def leases_end_as_fixed(state: DirectoryState, config: DirectoryConfig) -> None:
-    """DUR-1: each session and each living node has a lease that is counted, and one that a start has fixed ends then."""
+    """DUR-1: each session and each living node has a lease that is counted, and one that a start
+    has fixed ends then.
+    """
     living = {name for name, node in state.nodes.items() if node.alive}
     _leases_of("session", set(state.sessions), state.session_due, state.session_leases, state)
     _leases_of("node", living, state.node_due, state.node_leases, state)
 
 
-def _leases_of(kind: str, holders: set[Any], counted: dict[Any, int], fixed: dict[Any, Lease], state: DirectoryState) -> None:
+def _leases_of(
+    kind: str,
+    holders: set[Any],
+    counted: dict[Any, int],
+    fixed: dict[Any, Lease],
+    state: DirectoryState,
+) -> None:
     if not fixed.keys() <= holders:
         _fail("DUR-1", f"a lease is persisted for an unknown {kind}", state)
     if state.last_now is None:
@@ -310,7 +436,11 @@ def _leases_of(kind: str, holders: set[Any], counted: dict[Any, int], fixed: dic
         _fail("DUR-1", f"the tracked {kind} leases differ from the records", state)
     for key, lease in fixed.items():
         if counted[key] != lease.due:
-            _fail("DUR-1", f"{kind} {key}: persisted lease expiry {lease.due}, tracked expiry {counted[key]}", state)
+            _fail(
+                "DUR-1",
+                f"{kind} {key}: persisted lease expiry {lease.due}, tracked expiry {counted[key]}",
+                state,
+            )
 
 
 WHOLE: Final = (space_adds_up, holds_add_up, answers_add_up, indexes_agree, leases_end_as_fixed)
@@ -324,12 +454,13 @@ def check_all(state: DirectoryState, config: DirectoryConfig) -> None:
         check(state, config)
 
 
-# ---- two states of one directory -----------------------------------------------------------------------------
+# ---- two states of one directory
 
 
 def check_progress(before: DirectoryState, after: DirectoryState) -> None:
-    """EPOCH-1, HOLD-1, COPY-3, MOVE-1, MOVE-2, DUR-1: what may never go back, or be given up, between two states of one store,
-    restarts included."""
+    """EPOCH-1, HOLD-1, COPY-3, MOVE-1, MOVE-2, DUR-1: what may never go back, or be given up,
+    between two states of one store, restarts included.
+    """
     for name in ("term", "revision", "clock_ms"):
         if getattr(after.meta, name) < getattr(before.meta, name):
             _fail("EPOCH-1", f"{name} decreased", after)
@@ -347,36 +478,67 @@ def check_progress(before: DirectoryState, after: DirectoryState) -> None:
             continue
         if later.epoch < group.epoch or later.version < group.version:
             _fail("EPOCH-1", "epoch or version decreased", after, group_id)
-        if group.leaving and not later.leaving and later.state not in (State.EVICTING, State.EVICTED):
+        if (
+            group.leaving
+            and not later.leaving
+            and later.state not in (State.EVICTING, State.EVICTED)
+        ):
             _fail("HOLD-1", "an accepted evict is forgotten", after, group_id)
-        if later.epoch == group.epoch and (later.state is not group.state or _owner(before, group_id) != _owner(after, group_id)):
+        if later.epoch == group.epoch and (
+            later.state is not group.state or _owner(before, group_id) != _owner(after, group_id)
+        ):
             _fail("OWN-1", f"owner or state changed within epoch {group.epoch}", after, group_id)
         if group.state in READABLE:
             _heirs_are_kept(before, after, group, later)
     for copy_id, group_id in after.group_of.items():
         was = copy_in(before.copies.get(group_id, NO_COPIES), copy_id)
         now = copy_in(after.copies[group_id], copy_id)
-        if was is None and copy_id.revision <= before.meta.revision and not _is_missed(before, copy_id, now):
+        if (
+            was is None
+            and copy_id.revision <= before.meta.revision
+            and not _is_missed(before, copy_id, now)
+        ):
             _fail("COPY-3", f"{copy_id} reappeared after its removal", after, group_id)
-        if was is not None and was.role is Role.FREEING and now is not None and now.role is not Role.FREEING:
+        if (
+            was is not None
+            and was.role is Role.FREEING
+            and now is not None
+            and now.role is not Role.FREEING
+        ):
             _fail("COPY-3", f"{copy_id} is live again after FREEING", after, group_id)
 
 
 def _is_missed(state: DirectoryState, copy_id: CopyId, copy: Copy | None) -> bool:
-    """Copies from before a restore may come back once: as long as their node or store has not told all that it has."""
+    """Copies from before a restore may come back once: as long as their node or store has not told
+    all that it has.
+    """
     last = state.restored.get(OWN)
-    return copy is not None and last is not None and copy_id.revision <= last.revision and state.restored.get(copy.node) != last
+    return (
+        copy is not None
+        and last is not None
+        and copy_id.revision <= last.revision
+        and state.restored.get(copy.node) != last
+    )
 
 
 def _leases_stay_fixed(was: dict[Any, Lease], now: dict[Any, Lease], state: DirectoryState) -> None:
     """No start gives a lease more than an earlier one has."""
     for key, lease in was.items():
         if now.get(key, lease) != lease:
-            _fail("DUR-1", f"the persisted lease of {key} changed from {lease.due} to {now[key].due}", state)
+            _fail(
+                "DUR-1",
+                f"the persisted lease of {key} changed from {lease.due} to {now[key].due}",
+                state,
+            )
 
 
-def _heirs_are_kept(before: DirectoryState, after: DirectoryState, group: Group, later: Group) -> None:
-    """A group is not LOST while an intact copy is there. While nothing can be read, no intact copy is freed."""
+def _heirs_are_kept(
+    before: DirectoryState, after: DirectoryState, group: Group, later: Group
+) -> None:
+    """A group is not LOST while an intact copy is there.
+
+    While nothing can be read, no intact copy is freed.
+    """
     was = {copy.id: copy for copy in before.copies[group.id] if can_be_heir(group, copy)}
     copies = after.copies[group.id]
     if later.state in (State.EVICTING, State.EVICTED) and later.reason is Reason.LOST:

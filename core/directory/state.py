@@ -1,9 +1,10 @@
 """The directory's records, and the tables that hold them.
 
-Records are treated as frozen: a change is a new record, swapped in. So a state is copied by copying dicts, compared by
-comparing them, and restored from what the store gives back. `DirectoryState` has three parts: **durable** (all of it is in
-the store), **indexes** (derived from that, rebuilt at load) and **soft** state (leases, orders' numbers, inventories,
-statistics: what a restart may forget, rule 10).
+Records are treated as frozen: a change is a new record, swapped in. So a state is copied by copying
+dicts, compared by comparing them, and restored from what the store gives back. `DirectoryState` has
+three parts: **durable** (all of it is in the store), **indexes** (derived from that, rebuilt at
+load) and **soft** state (leases, orders' numbers, inventories, statistics: what a restart may
+forget, rule 10).
 """
 
 from __future__ import annotations
@@ -14,15 +15,36 @@ from typing import Any, Final
 
 from attrs import Attribute, define, field, fields
 
-from .. import effects
-from ..answers import Answered, Route
-from ..commands import Command, Spec
-from ..ids import NO_COPY, Cause, CopyId, GroupId, HoldId, HoldKind, NodeName, Peer, Reason, Role, SessionId, State, Tier
-from ..limits import TenantLimits
-from ..plain import added
-from ..reports import InventoryEntry, StoreScanned, Symptom, TierFill
-from .policies import ADAPTIVE, AFFINITY, PLACEMENTS, POLICIES, Watermarks, Weights
-from .reuse import ReuseModel
+from pinfold.core import effects
+from pinfold.core.answers import Answered, Route
+from pinfold.core.commands import Command, Spec
+from pinfold.core.directory.policy.policies import (
+    ADAPTIVE,
+    AFFINITY,
+    PLACEMENTS,
+    POLICIES,
+    Watermarks,
+    Weights,
+)
+from pinfold.core.directory.policy.reuse_model import ReuseModel
+from pinfold.core.ids import (
+    NO_COPY,
+    Cause,
+    CopyId,
+    GroupId,
+    HoldId,
+    HoldKind,
+    NodeName,
+    Peer,
+    Reason,
+    Role,
+    SessionId,
+    State,
+    Tier,
+)
+from pinfold.core.limits import TenantLimits
+from pinfold.core.plain import added
+from pinfold.core.reports import InventoryEntry, StoreScanned, Symptom, TierFill
 
 FORMAT: Final = 7
 """Version of the record shapes below; stores write it beside every record."""
@@ -31,15 +53,17 @@ Owner = SessionId | str
 """Whose a hold is: all sessions' of one name, or a nameless session's."""
 
 
-# ---- durable records -----------------------------------------------------------------------------------------
+# ---- durable records
 
 
 @define
 class Copy:
-    """One holding of a group's bytes. `incarnation` is its node's when it was reserved or last counted again.
+    """One holding of a group's bytes. `incarnation` is its node's when it was reserved or last
+    counted again.
 
-    `due` (directory clock, ms): INCOMING: when the making of it is given up; RETIRING: when its grace ends; absent: when it
-    is dropped for good; else 0. `tier` is the wish it was made with. `slots` count at `node` until the copy leaves (CAP-1).
+    `due` (directory clock, ms): INCOMING: when the making of it is given up; RETIRING: when its
+    grace ends; absent: when it is dropped for good; else 0. `tier` is the wish it was made with.
+    `slots` count at `node` until the copy leaves (CAP-1).
     """
 
     id: CopyId
@@ -57,10 +81,11 @@ class Copy:
 class Group:
     """The fixed-shape part of a group's record; its copies are listed beside it.
 
-    `epoch` (EPOCH-1) is the revision of the last ownership or lifecycle decision, `version` rises with any change.
-    `target` is the copy that is to become authoritative: the writer's in WRITING, the move's in MIGRATING_*, else NO_COPY.
-    `source` is the live move's source; NO_COPY when there is no move, or when the source was lost under it.
-    `failures` and `move_after` (directory clock, ms) space the moves of one group.
+    `epoch` (EPOCH-1) is the revision of the last ownership or lifecycle decision, `version` rises
+    with any change. `target` is the copy that is to become authoritative: the writer's in WRITING,
+    the move's in MIGRATING_*, else NO_COPY. `source` is the live move's source; NO_COPY when there
+    is no move, or when the source was lost under it. `failures` and `move_after` (directory clock,
+    ms) space the moves of one group.
     """
 
     id: GroupId
@@ -92,12 +117,15 @@ class GroupRecord:
 
 @define
 class Hold:
-    """`lost`: it has ended, and stays as a record until its holder has heard (rule 2). `copy` NO_COPY for a REF. `name`: that of
-    the session that has taken it. `deaf`: the sessions of that name that have yet to hear.
+    """`lost`: it has ended, and stays as a record until its holder has heard (rule 2).
 
-    `run`: the copies that one `PinPrefix` has pinned. Part i is the hold `(session, sequence, first + i)`; the record has the id
-    `(session, sequence, ~first)`, no group and no copy. A part that has ended is NO_COPY; one that was lost has a record of its
-    own (`holds.py`).
+    `copy` NO_COPY for a REF. `name`: that of the session that has taken it. `deaf`: the sessions of
+    that name that have yet to hear.
+
+    `run`: the copies that one `PinPrefix` has pinned. Part i is the hold
+    `(session, sequence, first + i)`; the record has the id `(session, sequence, ~first)`, no group
+    and no copy. A part that has ended is NO_COPY; one that was lost has a record of its own
+    (`holds.py`).
     """
 
     id: HoldId
@@ -117,7 +145,11 @@ class Hold:
 
 @define
 class Session:
-    """A lease. Its last applied number is that of its newest stored answer, 0 when it has none (the newest is always kept)."""
+    """A lease.
+
+    Its last applied number is that of its newest stored answer, 0 when it has none (the newest is
+    always kept).
+    """
 
     id: SessionId
     name: str
@@ -132,7 +164,11 @@ class Session:
 
 @define
 class Node:
-    """A registered node. `alive` ends when its lease lapses; `incarnation` is given at registration, idempotent by `boot`."""
+    """A registered node.
+
+    `alive` ends when its lease lapses; `incarnation` is given at registration, idempotent by
+    `boot`.
+    """
 
     name: NodeName
     address: Peer
@@ -152,15 +188,20 @@ class Node:
 
 @define
 class Lease:
-    """Of a session or node that was not heard since a start. `due` (directory clock, ms): when it is over (`leases.py`)."""
+    """Of a session or node that was not heard since a start.
+
+    `due` (directory clock, ms): when it is over (`leases.py`).
+    """
 
     due: int
 
 
 @define
 class Mark:
-    """That the folder of a node or store (the key is its name) bears the mark of `cluster`; "" for a node without a folder: it
-    has been here, that is all. Under OWN: which cluster this is, and the evidence of rollbacks (`rollback.py`)."""
+    """That the folder of a node or store (the key is its name) bears the mark of `cluster`; "" for
+    a node without a folder: it has been here, that is all. Under OWN: which cluster this is, and
+    the evidence of rollbacks (`rollback.py`).
+    """
 
     cluster: str
     skipped: tuple[int, ...] = added(())
@@ -169,16 +210,21 @@ class Mark:
 
 @define
 class Restored:
-    """Under OWN: the revision of the last restore. Under the name of a node or store: the same, once it has told all that it has
-    (`adopting.py`)."""
+    """Under OWN: the revision of the last restore.
+
+    Under the name of a node or store: the same, once it has told all that it has (`adopting.py`).
+    """
 
     revision: int
 
 
 @define
 class Purged:
-    """A purge (`purging.py`). `last`: copies with a later id are not old; 0: not all groups are given up yet. `gone`: no byte of
-    them is left."""
+    """A purge (`purging.py`).
+
+    `last`: copies with a later id are not old; 0: not all groups are given up yet. `gone`: no byte
+    of them is left.
+    """
 
     tenant: str
     model: str
@@ -192,7 +238,10 @@ OWN: Final = NodeName("")
 
 @define
 class Meta:
-    """A store has exactly one of these. `clock_ms` is directory time (rule 10), `revision` the last applied command's."""
+    """A store has exactly one of these.
+
+    `clock_ms` is directory time (rule 10), `revision` the last applied command's.
+    """
 
     store_id: str
     shard: int
@@ -216,17 +265,19 @@ RECORD_TYPES: Final[dict[str, type]] = {
     effects.PURGES: Purged,
     effects.TENANTS: TenantLimits,
 }
-"""What each table holds. Keys: META "meta"; GROUPS group id; HOLDS hold id; SESSIONS session id; ANSWERS (session, sequence);
-NODES name; SESSION_LEASES session id; NODE_LEASES name; MARKS and RESTORED name, or OWN; PURGES `purging.name_of`;
-TENANTS name."""
+"""What each table holds. Keys: META "meta"; GROUPS group id; HOLDS hold id; SESSIONS session id;
+ANSWERS (session, sequence); NODES name; SESSION_LEASES session id; NODE_LEASES name; MARKS and
+RESTORED name, or OWN; PURGES `purging.name_of`; TENANTS name.
+"""
 
 
-# ---- soft state ----------------------------------------------------------------------------------------------
+# ---- soft state
 
 
 Access = tuple[int, int, int, int, int, int]
-"""Statistics of one group: the serial number and the time (ms) of its last use; its uses; its value (`Candidate.value`); the
-bonus within that value; and the chain lookups that have named it."""
+"""Statistics of one group: the serial number and the time (ms) of its last use; its uses; its value
+(`Candidate.value`); the bonus within that value; and the chain lookups that have named it.
+"""
 UNUSED: Final[Access] = (0, 0, 0, 0, 0, 0)
 Scope = NodeName | tuple[NodeName, str] | tuple[()]
 Rank = tuple[Any, ...]
@@ -234,7 +285,9 @@ Rank = tuple[Any, ...]
 
 @define
 class Deferred:
-    """A session's commands in order, of which the first waits until `due` for the slots that it `claims` (`admission.py`)."""
+    """A session's commands in order, of which the first waits until `due` for the slots that it
+    `claims` (`admission.py`).
+    """
 
     commands: tuple[Command, ...]
     claims: tuple[tuple[NodeName, int], ...]
@@ -245,7 +298,9 @@ class Deferred:
 
 @define
 class Heat:
-    """A node's read load at time `at`, and the rates of its hottest groups, hottest first: all reads, and served ones."""
+    """A node's read load at time `at`, and the rates of its hottest groups, hottest first: all
+    reads, and served ones.
+    """
 
     at: int
     load: int
@@ -254,7 +309,9 @@ class Heat:
 
 @define
 class Hot:
-    """A group with automatic replicas: the rate that earned them, when it was last warm, and their slots."""
+    """A group with automatic replicas: the rate that earned them, when it was last warm, and their
+    slots.
+    """
 
     rate: int
     warm_at: int
@@ -263,7 +320,10 @@ class Hot:
 
 @define
 class Unsettled:
-    """What time or housekeeping has yet to do about one group, and what waits for that. `indexes.py` keeps it."""
+    """What time or housekeeping has yet to do about one group, and what waits for that.
+
+    `indexes.py` keeps it.
+    """
 
     due: tuple[tuple[int, CopyId], ...] = ()
     """Copies that time will end or free, with their `due`."""
@@ -295,7 +355,10 @@ class Waiter:
 
 @define
 class Link:
-    """What is known of one node in this term. `seen` is the last order that the node says it took, `seen_at` since when."""
+    """What is known of one node in this term.
+
+    `seen` is the last order that the node says it took, `seen_at` since when.
+    """
 
     seen: int = 0
     seen_at: int = 0
@@ -325,9 +388,12 @@ class Parts:
 
 @define
 class Comparison:
-    """A whole inventory that is being compared with the record, a bite at each Tick: what is left of it, in the order of ids.
+    """A whole inventory that is being compared with the record, a bite at each Tick: what is left
+    of it, in the order of ids.
 
-    `after`: the last copy that was compared. `unknown`: what a restored record lacks. `current`: see `adopting.take`."""
+    `after`: the last copy that was compared. `unknown`: what a restored record lacks. `current`:
+    see `adopting.take`.
+    """
 
     term: int
     number: int
@@ -339,7 +405,10 @@ class Comparison:
 
 @define
 class Listing:
-    """Progress of a scan of several pages. Every page is judged by the order `number` and the `revision` of the first."""
+    """Progress of a scan of several pages.
+
+    Every page is judged by the order `number` and the `revision` of the first.
+    """
 
     steward: NodeName
     number: int
@@ -352,23 +421,41 @@ class Listing:
 
 @define(frozen=True)
 class ScanNote:
-    """A scan that was ordered: from which node, under which number, at which revision. `node` is "" once the result has come;
-    `due` is when the next one is ordered."""
+    """A scan that was ordered: from which node, under which number, at which revision.
+
+    `node` is "" once the result has come; `due` is when the next one is ordered.
+    """
 
     node: NodeName
     number: int
     revision: int
     due: int
     sought: tuple[CopyId, ...] = ()
-    """Copies that the list before lacked: lost if they aren't found by name either. Also those that are asked what they are."""
+    """Copies that the list before lacked: lost if they aren't found by name either. Also those that
+    are asked what they are.
+    """
     told: tuple[StoreScanned, ...] = ()
     """The parts of its result that have come."""
     listing: Listing | None = None
 
 
 LEASES: Final = ("session_leases", "node_leases")
-DURABLE: Final = ("groups", "copies", "holds", "sessions", "answers", "nodes", *LEASES, "marks", "restored", "purges", "tenants")
-"""The fields of a `DirectoryState` that are in the store, beside `meta`: what a restart must find."""
+DURABLE: Final = (
+    "groups",
+    "copies",
+    "holds",
+    "sessions",
+    "answers",
+    "nodes",
+    *LEASES,
+    "marks",
+    "restored",
+    "purges",
+    "tenants",
+)
+"""The fields of a `DirectoryState` that are in the store, beside `meta`: what a restart must
+find.
+"""
 
 
 def _dict() -> Any:
@@ -399,15 +486,21 @@ class DirectoryState:
     group_of: dict[CopyId, GroupId] = _dict()
     copies_at: dict[NodeName, dict[CopyId, GroupId]] = _dict()
     routes: dict[GroupId, Route] = _dict()
-    """Of groups at rest: LOCAL or REMOTE, one copy, which can be read, and nobody waits for its end. The law lets everybody pin
-    it. Made when a record comes to rest; or else, as after a start, when somebody asks for it."""
+    """Of groups at rest: LOCAL or REMOTE, one copy, which can be read, and nobody waits for its
+    end. The law lets everybody pin it. Made when a record comes to rest; or else, as after a start,
+    when somebody asks for it.
+    """
     used: dict[NodeName, int] = _dict()
     taken: dict[str, int] = _dict()
-    """Slots of each tenant that has a quota (`quotas.py`). `records`: its copies. `charged`: each group's part of both."""
+    """Slots of each tenant that has a quota (`quotas.py`). `records`: its copies. `charged`: each
+    group's part of both.
+    """
     records: dict[str, int] = _dict()
     charged: dict[GroupId, tuple[int, int]] = _dict()
     children: dict[GroupId, int] = _dict()
-    """Groups that extend this one and are not evicted. `offloaded`: those of them in a store or on an unreachable node."""
+    """Groups that extend this one and are not evicted. `offloaded`: those of them in a store or on
+    an unreachable node.
+    """
     offloaded: dict[GroupId, int] = _dict()
     last_used: dict[GroupId, int] = _dict()
     """`GroupRecord.used`, where it is set."""
@@ -416,7 +509,9 @@ class DirectoryState:
     by_request: dict[str, dict[GroupId, None]] = _dict()
     by_block: dict[str, tuple[GroupId, ...]] = _dict()
     pinned: dict[CopyId, int] = _dict()
-    """Live pins on a copy; no entry for none. `referred`: live refs on a group. `holders`: which they are."""
+    """Live pins on a copy; no entry for none. `referred`: live refs on a group. `holders`: which
+    they are.
+    """
     referred: dict[GroupId, int] = _dict()
     holders: dict[CopyId | GroupId, dict[HoldId, None]] = _dict()
     held: dict[Owner, dict[HoldId, None]] = _dict()
@@ -435,13 +530,17 @@ class DirectoryState:
     in_order: list[list[GroupId]] = field(factory=list)
     """All groups in the order of their ids, in short lists (`indexes.py`)."""
     unsettled: dict[GroupId, Unsettled] = _dict()
-    """Groups that are WRITING, moving, leaving, EVICTING or EVICTED, or have copies with a `due`. Seven tables follow."""
+    """Groups that are WRITING, moving, leaving, EVICTING or EVICTED, or have copies with a `due`.
+    Seven tables follow.
+    """
     timed: dict[int, dict[CopyId, GroupId]] = _dict()
     """Copies that time will end or free, by their `due`."""
     coming: dict[NodeName, int] = _dict()
     """How many copies are being made, per place."""
     leaving: dict[NodeName, int] = _dict()
-    """Slots on their way out, per place: FREEING, RETIRING without a pin, or the source of a move."""
+    """Slots on their way out, per place: FREEING, RETIRING without a pin, or the source of a
+    move.
+    """
     moves: dict[NodeName, dict[GroupId, None]] = _dict()
     """Live moves, per place of their source."""
     writes: dict[SessionId, dict[GroupId, None]] = _dict()
@@ -465,7 +564,9 @@ class DirectoryState:
     ordered: dict[CopyId, int] = _dict()
     """Number of the last order about a copy, in this term and its node's incarnation (INV-1)."""
     hints: dict[CopyId, Tier] = _dict()
-    """The tier that a copy's node last reported, where it is not the one of the record (rule 12)."""
+    """The tier that a copy's node last reported, where it is not the one of the record (rule
+    12).
+    """
     arriving: dict[NodeName, Parts] = _dict()
     comparing: dict[NodeName, Comparison] = _dict()
     scans: dict[NodeName, ScanNote] = _dict()
@@ -480,12 +581,15 @@ class DirectoryState:
     access: dict[GroupId, Access] = _dict()
     touches: int = 0
     announced: OrderedDict[GroupId, Access] = field(factory=OrderedDict)
-    """Chunks that a chain lookup missed, with the statistics that they get when they are stored. In place of the uses
-    stands the position in the chain."""
+    """Chunks that a chain lookup missed, with the statistics that they get when they are stored. In
+    place of the uses stands the position in the chain.
+    """
     unsaved: dict[GroupId, int] = _dict()
     reuse: ReuseModel = field(factory=ReuseModel)
     order: dict[Scope, list[list[Rank]]] = _dict()
-    """The eviction order (`ranking.py`). `ranks`: each group's entries. `evictable`: each scope's slots."""
+    """The eviction order (`ranking.py`). `ranks`: each group's entries. `evictable`: each scope's
+    slots.
+    """
     ranks: dict[GroupId, tuple[tuple[Scope, Rank], ...]] = _dict()
     evictable: dict[Scope, int] = _dict()
     unranked: dict[GroupId, None] = _dict()
@@ -496,40 +600,56 @@ class DirectoryState:
     heat: dict[NodeName, Heat] = _dict()
     hot: dict[GroupId, Hot] = _dict()
     balancing: dict[tuple[GroupId, NodeName], int] = _dict()
-    """Planned tasks in order (`balancing.py`). `balance_at`: the next round. `balanced_at`: each node's last round."""
+    """Planned tasks in order (`balancing.py`). `balance_at`: the next round. `balanced_at`: each
+    node's last round.
+    """
     balance_at: int = 0
     balanced_at: dict[NodeName, int] = _dict()
     prefetches: dict[GroupId, NodeName | None] = _dict()
-    """Groups to load from a shared store, oldest first, with the preferred node; None once started (`prefetch.py`)."""
+    """Groups to load from a shared store, oldest first, with the preferred node; None once started
+    (`prefetch.py`).
+    """
     deferred: dict[SessionId, Deferred] = _dict()
     claimed: dict[NodeName, int] = _dict()
     """Slots that deferred commands wait for."""
     extending: dict[GroupId, int] = _dict()
     """Groups that deferred commands are about to extend, which therefore do not rank as tails."""
     slow_to_free: dict[NodeName, None] = _dict()
-    """Nodes that let a deferral time out. No command waits for them until they free a copy, or the next repair."""
+    """Nodes that let a deferral time out. No command waits for them until they free a copy, or the
+    next repair.
+    """
     last_placed: NodeName = NodeName("")
     waiters: dict[tuple[str, str], Waiter] = _dict()
     awaited: dict[GroupId | NodeName, dict[tuple[str, str], None]] = _dict()
     """Who waits for what becomes of a group, or for a place to be empty."""
     pressure: dict[tuple[NodeName, ...], int] = _dict()
-    """Slots that a `Create` or move asked for in vain, per list of places of which one will do; eviction on the next Tick.
-    `()`: there are nearly as many groups as there may be."""
+    """Slots that a `Create` or move asked for in vain, per list of places of which one will do;
+    eviction on the next Tick. `()`: there are nearly as many groups as there may be.
+    """
     crowding: dict[str, int] = _dict()
-    """Tenants that are near their quota, and the slots that a `Create` asked for in vain; eviction on the next Tick."""
+    """Tenants that are near their quota, and the slots that a `Create` asked for in vain; eviction
+    on the next Tick.
+    """
     recounting: GroupId | None = None
     """How far the count has come after a change of quotas."""
     paced: dict[str, int] = _dict()
-    """Until when (ns) each tenant's write bandwidth is booked. `tickets`: when (ms) each booked put may start (`tenants.py`)."""
+    """Until when (ns) each tenant's write bandwidth is booked. `tickets`: when (ms) each booked put
+    may start (`tenants.py`).
+    """
     tickets: dict[tuple[str, GroupId], int] = _dict()
     throttled: dict[str, int] = _dict()
     easing: dict[NodeName, bool] = _dict()
-    """Places on their way to the low mark, a bite at each Tick: may the next one go now, or do moves have to end first?"""
+    """Places on their way to the low mark, a bite at each Tick: may the next one go now, or do
+    moves have to end first?
+    """
     shrunk: dict[NodeName, None] = _dict()
-    """Nodes that registered, and stores that came back configured, with less capacity than their copies need."""
+    """Nodes that registered, and stores that came back configured, with less capacity than their
+    copies need.
+    """
     in_vain: dict[NodeName, int] = _dict()
-    """How many copies a drain has looked at in vain, per place, since a record, a hold or a node last
-    changed."""
+    """How many copies a drain has looked at in vain, per place, since a record, a hold or a node
+    last changed.
+    """
     short_of_room: bool = False
     """The last relief fell short of its low mark: the next hold that ends asks for another."""
     alarm_at: int = 0
@@ -537,11 +657,15 @@ class DirectoryState:
     placed: int = 0
     """Groups stored so far: the logical clock of eviction and placement."""
     lapsing: dict[NodeName, int] = _dict()
-    """Nodes that have lapsed, and how many of their copies have yet to be marked: a bite at each Tick."""
+    """Nodes that have lapsed, and how many of their copies have yet to be marked: a bite at each
+    Tick.
+    """
     released: dict[Owner, None] = _dict()
     """Whose last session has ended, and whose holds have yet to go: a bite at each Tick."""
     passes: dict[str, tuple[GroupId, bool]] = _dict()
-    """Of each purge that goes on: how far its pass over all groups has come, and whether it has found anything."""
+    """Of each purge that goes on: how far its pass over all groups has come, and whether it has
+    found anything.
+    """
     repair_at: int = 0
     idle: dict[NodeName, int] = _dict()
     """Nodes that are away and hold nothing, and since when."""
@@ -549,7 +673,9 @@ class DirectoryState:
 
     @property
     def cluster(self) -> str:
-        """Which cluster this is; "" where nobody keeps bytes in folders (tests, embedded clusters)."""
+        """Which cluster this is; "" where nobody keeps bytes in folders (tests, embedded
+        clusters).
+        """
         own = self.marks.get(OWN)
         return "" if own is None else own.cluster
 
@@ -562,8 +688,12 @@ class DirectoryState:
             values[at] = {key: inner.copy() for key, inner in values[at].items()}
         copied = DirectoryState(*values)
         copied.in_order = [part.copy() for part in self.in_order]
-        copied.listed = {place: [part.copy() for part in parts] for place, parts in self.listed.items()}
-        copied.order = {scope: [part.copy() for part in parts] for scope, parts in self.order.items()}
+        copied.listed = {
+            place: [part.copy() for part in parts] for place, parts in self.listed.items()
+        }
+        copied.order = {
+            scope: [part.copy() for part in parts] for scope, parts in self.order.items()
+        }
         copied.announced, copied.reuse = self.announced.copy(), self.reuse.copy()
         return copied
 
@@ -580,7 +710,7 @@ _NESTED: Final = tuple(at for at, one in enumerate(_FIELDS) if str(one.type).cou
 _FLAT: Final = tuple(at for at, one in enumerate(_FIELDS) if str(one.type).count("dict[") == 1)
 
 
-# ---- configuration -------------------------------------------------------------------------------------------
+# ---- configuration
 
 
 @define(frozen=True)
@@ -595,7 +725,10 @@ class StoreSpec:
 
 @define(frozen=True)
 class DirectoryConfig:
-    """Directory configuration. Times are in ms of directory time. A field's docstring is the description of its setting."""
+    """Directory configuration.
+
+    Times are in ms of directory time. A field's docstring is the description of its setting.
+    """
 
     stores: tuple[StoreSpec, ...] = ()
     session_lease_ms_min: int = 100
@@ -603,11 +736,17 @@ class DirectoryConfig:
     session_lease_ms_max: int = 600_000
     """Longest session lease that a client may request."""
     node_lease_ms: int = 3_000
-    """Failure detection timeout: a node that sends no heartbeat for this long is considered unreachable."""
+    """Failure detection timeout: a node that sends no heartbeat for this long is considered
+    unreachable.
+    """
     absent_limit_ms: int = 3_600_000
-    """How long the copies of an unreachable node stay on record. Writing such a group again replaces them without waiting."""
+    """How long the copies of an unreachable node stay on record. Writing such a group again
+    replaces them without waiting.
+    """
     unreadable_limit_ms: int = 300_000
-    """How long all reads from a shared store may fail before a group requested from it is declared lost and can be rewritten."""
+    """How long all reads from a shared store may fail before a group requested from it is declared
+    lost and can be rewritten.
+    """
     node_forget_ms: int = 86_400_000
     """How long an unreachable node that holds no copies stays registered."""
     grace_ms: int = 500
@@ -617,16 +756,25 @@ class DirectoryConfig:
     move_ms: int = 30_000
     """Default and maximum deadline of a migration or replication."""
     max_step_ms: int = 1_000
-    """Largest advance of directory time in one step, so that a stalled directory does not expire every lease."""
+    """Largest advance of directory time in one step, so that a stalled directory does not expire
+    every lease.
+    """
     lease_save_ms: int = 1_000
-    """Interval for persisting directory time (one record per commit) while leases from before a restart are running out. A crash
-    loses at most this much time, plus one tick."""
+    """Interval for persisting directory time (one record per commit) while leases from before a
+    restart are running out. A crash loses at most this much time, plus one tick.
+    """
     repair_ms: int = 1_000
-    """Interval between repair passes, which resend unconfirmed orders and resume background work."""
+    """Interval between repair passes, which resend unconfirmed orders and resume background
+    work.
+    """
     scan_ms: int = 10_000
-    """Interval between scans of each shared store for missing and orphaned objects. Each lists one page of 2,000."""
+    """Interval between scans of each shared store for missing and orphaned objects. Each lists one
+    page of 2,000.
+    """
     backoff_ms: int = 200
-    """Initial delay before a group whose migration failed may migrate again. Doubles with each failure."""
+    """Initial delay before a group whose migration failed may migrate again. Doubles with each
+    failure.
+    """
     backoff_ms_max: int = 30_000
     """Longest delay after a failed migration."""
     retry_after_ms: int = 20
@@ -645,7 +793,9 @@ class DirectoryConfig:
     session_holds_max: int = 1_000_000
     """Maximum holds (pins and refs) per session."""
     groups_max: int = 10_000_000
-    """Maximum block groups. Eviction starts when the count reaches the high watermark of this limit."""
+    """Maximum block groups. Eviction starts when the count reaches the high watermark of this
+    limit.
+    """
     group_blocks_max: int = 4_096
     """Maximum blocks per group."""
     locate_groups_max: int = 4_096
@@ -663,17 +813,23 @@ class DirectoryConfig:
     name_chars_max: int = 255
     """Maximum length of a node name, session name or session token."""
     key_chars_max: int = 8_192
-    """Maximum combined length of a group's tenant, model, model revision, prefix and request ID. The same limit applies to
-    its root, sequence and layout together, and to each other text field of a request."""
+    """Maximum combined length of a group's tenant, model, model revision, prefix and request ID.
+    The same limit applies to its root, sequence and layout together, and to each other text field
+    of a request.
+    """
     holds_told_max: int = 10_000
-    """Maximum holds listed in one response. A session receives the rest when it reopens after releasing these."""
+    """Maximum holds listed in one response. A session receives the rest when it reopens after
+    releasing these.
+    """
     lost_told_max: int = 1_000
     """Maximum lost holds reported per keepalive. The rest follow once these are released."""
     drain_moves_max: int = 32
     """Maximum concurrent migrations from a draining node."""
     spill_moves_max: int = 32
-    """Maximum concurrent migrations from a node that is spilling. Further victims wait, or are evicted if a write is waiting for
-    capacity. Keep it below `node.jobs_max`, because the node fails jobs beyond that."""
+    """Maximum concurrent migrations from a node that is spilling. Further victims wait, or are
+    evicted if a write is waiting for capacity. Keep it below `node.jobs_max`, because the node
+    fails jobs beyond that.
+    """
     quotas: tuple[tuple[str, int], ...] = ()
     """Maximum slots per tenant. `*` applies to each tenant that is not listed."""
     purges_max: int = 10_000
@@ -682,16 +838,21 @@ class DirectoryConfig:
     """Batch size of background work (eviction, expiry, reconciliation) per step."""
 
     eviction: str = ADAPTIVE
-    """Eviction policy. `adaptive` and `ttl` use a group's TTL, `adaptive` and `cost` its priority, `cost` its recompute cost."""
+    """Eviction policy. `adaptive` and `ttl` use a group's TTL, `adaptive` and `cost` its priority,
+    `cost` its recompute cost.
+    """
     placement: str = AFFINITY
     """Placement policy, which chooses the node for a new copy."""
     high: int = 990
     """High watermark, in thousandths of capacity: eviction starts above it."""
     low: int = 985
-    """Low watermark, in thousandths of capacity: eviction stops at it. The default follows a lower `high`, 5 below it."""
+    """Low watermark, in thousandths of capacity: eviction stops at it. The default follows a lower
+    `high`, 5 below it.
+    """
     spill: bool = False
-    """Move eviction victims to a shared store that has free space instead of dropping them. A server turns this on by default
-    if any of its stores has `overflow`."""
+    """Move eviction victims to a shared store that has free space instead of dropping them. A
+    server turns this on by default if any of its stores has `overflow`.
+    """
     checks: bool = True
     """Check the invariants of each record after every step that changes it."""
     check_all_every: int = 0
@@ -707,13 +868,20 @@ class DirectoryConfig:
     weight_replicas: int = 1_000
     """`cost` policy: eviction score subtracted per replica."""
     balance_mib_per_s: int = 32
-    """Read traffic above which a node that is busier than the others has chains replicated or moved. A read counts as at least
-    256 KiB, and shared-memory reads do not count. 0 disables balancing."""
+    """Read traffic above which a node that is busier than the others has chains replicated or
+    moved. A read counts as at least 256 KiB, and shared-memory reads do not count. 0 disables
+    balancing.
+    """
 
     @property
     def weights(self) -> Weights:
         return Weights(
-            self.weight_size, self.weight_coldness, 0, self.weight_recompute, self.weight_priority, self.weight_replicas
+            self.weight_size,
+            self.weight_coldness,
+            0,
+            self.weight_recompute,
+            self.weight_priority,
+            self.weight_replicas,
         )
 
     def __attrs_post_init__(self) -> None:

@@ -1,49 +1,57 @@
-"""Space for new copies. A `Reserve` or `Fetch` that does not fit its preferred tier waits while local moves free space.
+"""Space for new copies. A `Reserve` or `Fetch` that does not fit its preferred tier waits while
+local moves free space.
 
-Waiting keeps a burst of puts in DRAM, and lets local moves borrow any free slot: an order fails with NO_SPACE only when no
-move is left that will return some. Orders are served in arrival order.
+Waiting keeps a burst of puts in DRAM, and lets local moves borrow any free slot: an order fails
+with NO_SPACE only when no move is left that will return some. Orders are served in arrival order.
 """
 
 from __future__ import annotations
 
-from ..evolve import evolve
-from ..orders import Fetch, Order, Reserve
-from ..reports import Condition
-from . import io, jobs, tiers
-from .state import Copy, Waiting
-from .turn import Turn
+from pinfold.core.evolve import evolve
+from pinfold.core.node import copy_jobs, io, tiering
+from pinfold.core.node.context import Turn
+from pinfold.core.node.state import Copy, Waiting
+from pinfold.core.orders import Fetch, Order, Reserve
+from pinfold.core.reports import Condition
 
 
 def take(turn: Turn, _order: Order, body: Reserve | Fetch) -> None:
     """Start the order, or queue it. A queued copy is RESERVED and has no place."""
     state = turn.state
-    if jobs.is_known(turn, body.copy):
+    if copy_jobs.is_known(turn, body.copy):
         return
     if len(state.copies) >= turn.config.copies_max or body.spec.slots > turn.config.group_slots:
-        jobs.start(turn, body, None)
+        copy_jobs.start(turn, body, None)
     elif not state.waiting and turn.fits(body.spec, body.tier):
-        jobs.start(turn, body, body.tier)
+        copy_jobs.start(turn, body, body.tier)
     else:
         copy = Copy(body.copy, body.spec, Condition.RESERVED, ())
         turn.put(evolve(copy, writer=body.writer) if isinstance(body, Reserve) else copy)
-        state.waiting[body.copy] = Waiting(body, demand=body.spec.slots if tiers.can_hold(turn, body.spec, body.tier) else 0)
+        state.waiting[body.copy] = Waiting(
+            body, demand=body.spec.slots if tiering.can_hold(turn, body.spec, body.tier) else 0
+        )
 
 
 def admit(turn: Turn) -> None:
-    """Start the queued orders that need not wait any longer, and replay the writes that arrived for them."""
+    """Start the queued orders that need not wait any longer, and replay the writes that arrived for
+    them.
+    """
     state = turn.state
     while state.waiting:
         waiting = next(iter(state.waiting.values()))
         body = waiting.order
         if waiting.demand and not turn.fits(body.spec, body.tier):
-            if not tiers.is_draining(state, body.tier):  # otherwise the end of the step starts further demotions
-                tiers.demote(turn)
-            if tiers.is_draining(state, body.tier):
+            # Otherwise the end of the step starts further demotions.
+            if not tiering.is_draining(state, body.tier):
+                tiering.demote(turn)
+            if tiering.is_draining(state, body.tier):
                 return
-        tier = next((tier for tier in (body.tier, *state.slots) if turn.fits(body.spec, tier)), None)
+        tier = next(
+            (tier for tier in (body.tier, *state.slots) if turn.fits(body.spec, tier)), None
+        )
         if tier is None and state.moves:
             return
         del state.waiting[body.copy]
-        jobs.start(turn, body, tier)
+        copy_jobs.start(turn, body, tier)
         for request in waiting.writes:
             io.write(turn, request)

@@ -2,17 +2,19 @@
 
 Laws:
 
-1. A slot is free, taken or quarantined; `take` hands out free ones only, lowest first, and all or nothing.
-2. A slot becomes free by `give` alone, which its caller uses when the byte work says that nobody touches it (USE-1).
+1. A slot is free, taken or quarantined; `take` hands out free ones only, lowest first, and all or
+   nothing.
+2. A slot becomes free by `give` alone, which its caller uses when the byte work says that nobody
+   touches it (USE-1).
 3. A quarantined slot counts as used until it is given back (rule 6).
 4. Spares take free slots only: `used + spare` stays within the capacity (rule 12).
 
-A slot is the unit of room. A block takes as many as it needs, and they need not be adjacent: so free space is usable space,
-whatever sizes come and go. Slots are named in runs. Tiers that name files by copy id count in the same slots, so that one
-equation (CAP-1) holds for all tiers.
+A slot is the unit of room. A block takes as many as it needs, and they need not be adjacent: so
+free space is usable space, whatever sizes come and go. Slots are named in runs. Tiers that name
+files by copy id count in the same slots, so that one equation (CAP-1) holds for all tiers.
 
-Free slots are bits, in pages. All is a value: a state is copied without copying it, and two allocators with the same slots
-free are equal whatever happened before.
+Free slots are bits, in pages. All is a value: a state is copied without copying it, and two
+allocators with the same slots free are equal whatever happened before.
 """
 
 from __future__ import annotations
@@ -23,8 +25,8 @@ from typing import Final
 
 from attrs import define
 
-from ..errors import InvariantViolation
-from ..ids import Runs
+from pinfold.core.errors import InvariantViolation
+from pinfold.core.ids import Runs
 
 PAGE_SLOTS: Final = 4_096
 """Slots in a page, or as many times more as there are more pages than this."""
@@ -32,16 +34,24 @@ PAGE_SLOTS: Final = 4_096
 
 @define
 class Slots:
-    """One tier's slots. `used` and `quarantined` are derived from the bits and kept beside them because they are asked often."""
+    """One tier's slots.
+
+    `used` and `quarantined` are derived from the bits and kept beside them because they are asked
+    often.
+    """
 
     capacity: int
     free: tuple[int, ...]
     """One page after the other. Bit `i` set: the page's slot `i` is free."""
     used: int = 0
-    """Slots taken, quarantined ones among them (CAP-1: recounted by `invariants.used_is_recount`)."""
+    """Slots taken, quarantined ones among them (CAP-1: recounted by
+    `invariants.used_is_recount`).
+    """
     quarantined: int = 0
     spare: int = 0
-    """Slots' worth of spare instances. They are in nobody's way: they go before their room is used."""
+    """Slots' worth of spare instances. They are in nobody's way: they go before their room is
+    used.
+    """
 
     @property
     def room(self) -> int:
@@ -54,7 +64,10 @@ def page_slots(capacity: int) -> int:
 
 
 def new_slots(capacity: int) -> Slots:
-    """All of `capacity` slots free. Untouched pages share one integer; otherwise a petabyte would need 30 GB of bits."""
+    """All of `capacity` slots free.
+
+    Untouched pages share one integer; otherwise a petabyte would need 30 GB of bits.
+    """
     size = page_slots(capacity)
     whole, rest = divmod(capacity, size)
     return Slots(capacity, ((1 << size) - 1,) * whole + (((1 << rest) - 1,) if rest else ()))
@@ -65,7 +78,9 @@ def count_of(runs: Iterable[tuple[int, int]]) -> int:
 
 
 def take(slots: Slots, count: int) -> tuple[Slots, Runs] | None:
-    """The `count` lowest free slots, or None when there are fewer: a group is never given part of its room."""
+    """The `count` lowest free slots, or None when there are fewer: a group is never given part of
+    its room.
+    """
     if count > slots.room:
         return None
     size, free = page_slots(slots.capacity), list(slots.free)
@@ -85,7 +100,9 @@ def take(slots: Slots, count: int) -> tuple[Slots, Runs] | None:
             else:
                 taken.append((start, many))
         free[number] = page
-    return Slots(slots.capacity, tuple(free), slots.used + count, slots.quarantined, slots.spare), tuple(taken)
+    return Slots(
+        slots.capacity, tuple(free), slots.used + count, slots.quarantined, slots.spare
+    ), tuple(taken)
 
 
 def _lowest(page: int) -> tuple[int, int]:
@@ -96,31 +113,42 @@ def _lowest(page: int) -> tuple[int, int]:
 
 
 def give(slots: Slots, back: Runs) -> Slots:
-    """`back` is free again. Raises `InvariantViolation` (USE-1) for a slot that was free already or never was."""
+    """`back` is free again.
+
+    Raises `InvariantViolation` (USE-1) for a slot that was free already or never was.
+    """
     free = list(slots.free)
     for number, bits in _taken(slots, back):
         free[number] |= bits
-    return Slots(slots.capacity, tuple(free), slots.used - count_of(back), slots.quarantined, slots.spare)
+    return Slots(
+        slots.capacity, tuple(free), slots.used - count_of(back), slots.quarantined, slots.spare
+    )
 
 
 def quarantine(slots: Slots, bad: Runs) -> Slots:
     """`bad` stays taken and is counted as quarantined: a late writer to it can't be ruled out."""
     for _ in _taken(slots, bad):
         pass
-    return Slots(slots.capacity, slots.free, slots.used, slots.quarantined + count_of(bad), slots.spare)
+    return Slots(
+        slots.capacity, slots.free, slots.used, slots.quarantined + count_of(bad), slots.spare
+    )
 
 
 def lift(slots: Slots, clean: Runs) -> Slots:
     """Quarantined slots become free."""
     freed = give(slots, clean)
-    return Slots(freed.capacity, freed.free, freed.used, freed.quarantined - count_of(clean), freed.spare)
+    return Slots(
+        freed.capacity, freed.free, freed.used, freed.quarantined - count_of(clean), freed.spare
+    )
 
 
 def _taken(slots: Slots, runs: Runs) -> Iterator[tuple[int, int]]:
     """The bits of `runs`, page by page, of which none may be free or come twice."""
     for (first, many), (after, _) in pairwise([*sorted(runs), (slots.capacity, 0)]):
         if first < 0 or many < 1 or first + many > after:
-            raise InvariantViolation("USE-1", f"freed slots {first} to {first + many - 1} are not allocated slots")
+            raise InvariantViolation(
+                "USE-1", f"freed slots {first} to {first + many - 1} are not allocated slots"
+            )
     for number, bits in split(runs, page_slots(slots.capacity)):
         if slots.free[number] & bits:
             raise InvariantViolation("USE-1", f"double free among slots {runs}")

@@ -1,8 +1,9 @@
 """How bytes go: Free, release under guards, retry, quarantine, loss.
 
-The order is always: no new guards; the last guard ends; `ReleaseInstance`; its completion; only then are the slots free or in
-quarantine (USE-1), and only then is the copy forgotten and `Freed` told. A release that fails keeps its slots counted, is
-tried again with growing back-off, and is named in each heartbeat.
+The order is always: no new guards; the last guard ends; `ReleaseInstance`; its completion; only
+then are the slots free or in quarantine (USE-1), and only then is the copy forgotten and `Freed`
+told. A release that fails keeps its slots counted, is tried again with growing back-off, and is
+named in each heartbeat.
 """
 
 from __future__ import annotations
@@ -10,15 +11,20 @@ from __future__ import annotations
 from itertools import zip_longest
 from typing import Final
 
-from ..effects import Instance, ListStore, ReleaseInstance
-from ..errors import InvariantViolation
-from ..events import InstanceReleased, QuarantineLifted, StoreListed, WorkFailed, WriterUncertain
-from ..evolve import evolve
-from ..ids import CopyId, Reason, Tier
-from ..orders import Free, FreeObject, Order, Scan
-from ..reports import Condition, CopyLost, Freed, InventoryEntry, Report, StoreScanned, TierChanged
-from .allocator import give, lift, quarantine
-from .state import (
+from pinfold.core.effects import Instance, ListStore, ReleaseInstance
+from pinfold.core.errors import InvariantViolation
+from pinfold.core.events import (
+    InstanceReleased,
+    QuarantineLifted,
+    StoreListed,
+    WorkFailed,
+    WriterUncertain,
+)
+from pinfold.core.evolve import evolve
+from pinfold.core.ids import CopyId, Reason, Tier
+from pinfold.core.node.allocator import give, lift, quarantine
+from pinfold.core.node.context import Turn
+from pinfold.core.node.state import (
     NO_SPEC,
     SPEC_CHARS_MAX,
     Copy,
@@ -32,10 +38,21 @@ from .state import (
     readable_place,
     spare_of,
 )
-from .turn import Turn
+from pinfold.core.orders import Free, FreeObject, Order, Scan
+from pinfold.core.reports import (
+    Condition,
+    CopyLost,
+    Freed,
+    InventoryEntry,
+    Report,
+    StoreScanned,
+    TierChanged,
+)
 
 SCAN_PART: Final = 2**16
-"""Objects of a store that one report names: the list of a large store is longer than a message may be."""
+"""Objects of a store that one report names: the list of a large store is longer than a message may
+be.
+"""
 
 
 def take_free(turn: Turn, order: Order, body: Free) -> None:
@@ -49,7 +66,10 @@ def take_free(turn: Turn, order: Order, body: Free) -> None:
 
 
 def take_free_object(turn: Turn, order: Order, body: FreeObject) -> None:
-    """`FreeObject`: as `Free`, for an object of a store. Our own spill to it, if one runs, ends first."""
+    """`FreeObject`: as `Free`, for an object of a store.
+
+    Our own spill to it, if one runs, ends first.
+    """
     state = turn.state
     copy = state.copies.get(body.copy)
     state.failed_spills.pop(body.copy, None)
@@ -61,16 +81,33 @@ def take_free_object(turn: Turn, order: Order, body: FreeObject) -> None:
 
 
 def take_scan(turn: Turn, order: Order, body: Scan) -> None:
-    """`Scan`: one listing at a time per store and shard. The directory repeats an order that was skipped or has failed."""
-    running = [(work.store, work.order[0]) for work in turn.state.works.values() if work.kind is Kind.LIST]
+    """`Scan`: one listing at a time per store and shard.
+
+    The directory repeats an order that was skipped or has failed.
+    """
+    running = [
+        (work.store, work.order[0]) for work in turn.state.works.values() if work.kind is Kind.LIST
+    ]
     if body.store in turn.config.stores and (body.store, order.shard) not in running:
         stamp = (order.shard, order.term, order.incarnation, order.number)
-        job = turn.begin(Kind.LIST, CopyId(order.shard, 0, 0), Tier.REMOTE_SSD, store=body.store, order=stamp)
-        turn.transfer(ListStore(job, body.store, body.sought, (order.shard, order.term) if body.adopting else None, body.page))
+        job = turn.begin(
+            Kind.LIST, CopyId(order.shard, 0, 0), Tier.REMOTE_SSD, store=body.store, order=stamp
+        )
+        turn.transfer(
+            ListStore(
+                job,
+                body.store,
+                body.sought,
+                (order.shard, order.term) if body.adopting else None,
+                body.page,
+            )
+        )
 
 
 def store_listed(turn: Turn, work: Work, event: StoreListed) -> None:
-    """Tell what the store has, unless the order's registration is over: its number would mean another order now."""
+    """Tell what the store has, unless the order's registration is over: its number would mean
+    another order now.
+    """
     shard, term, incarnation, number = work.order
     link = turn.state.links[shard]
     if (link.term, link.incarnation) != (term, incarnation):
@@ -86,15 +123,20 @@ def store_listed(turn: Turn, work: Work, event: StoreListed) -> None:
         room -= len(repr(entry.spec))
     parts = max(1, len(objects), len(found))
     for part, (some, told) in enumerate(zip_longest(objects or [()], found, fillvalue=())):
-        fact = StoreScanned(work.store, term, number, some, tuple(told), part, parts, event.page, event.more)
+        fact = StoreScanned(
+            work.store, term, number, some, tuple(told), part, parts, event.page, event.more
+        )
         turn.send(link.peer, Report(turn.config.name, incarnation, (fact,)))
 
 
-# ---- letting go ----------------------------------------------------------------------------------------------
+# ---- letting go
 
 
 def let_go(turn: Turn, copy: Copy, *, wanted: bool) -> None:
-    """The copy is FREEING from now on: its job and its write end, every place retires. `wanted`: `Freed` is owed."""
+    """The copy is FREEING from now on: its job and its write end, every place retires.
+
+    `wanted`: `Freed` is owed.
+    """
     end_job(turn, copy.id)
     turn.stop_waiting(copy.id, "Freeing", "not_freeing")
     ending = copy.ending
@@ -116,13 +158,18 @@ def end_job(turn: Turn, copy: CopyId) -> None:
 
 
 def settle(turn: Turn, copy_id: CopyId) -> None:
-    """Release the retiring places that nobody touches, and forget the copy when it has none left. Call it after any guard or
-    work on the copy has ended."""
+    """Release the retiring places that nobody touches, and forget the copy when it has none left.
+
+    Call it after any guard or work on the copy has ended.
+    """
     copy = turn.state.copies.get(copy_id)
     if copy is None:
         return
     for place in copy.places:
-        if place.stage is Stage.RETIRING and (copy_id, place.instance.tier) not in turn.state.touched:
+        if (
+            place.stage is Stage.RETIRING
+            and (copy_id, place.instance.tier) not in turn.state.touched
+        ):
             copy = turn.set_place(copy, evolve(place, stage=Stage.RELEASING))
             release(turn, copy_id, place.instance)
     if not copy.places and copy.condition is Condition.FREEING:
@@ -134,7 +181,9 @@ def settle(turn: Turn, copy_id: CopyId) -> None:
 
 def release(turn: Turn, copy_id: CopyId, instance: Instance) -> None:
     job = turn.begin(Kind.RELEASE, copy_id, instance.tier)
-    turn.transfer(ReleaseInstance(job, instance, turn.state.copies[copy_id].freed_in if instance.place else 0))
+    turn.transfer(
+        ReleaseInstance(job, instance, turn.state.copies[copy_id].freed_in if instance.place else 0)
+    )
 
 
 def released(turn: Turn, work: Work, event: InstanceReleased) -> None:
@@ -147,7 +196,10 @@ def released(turn: Turn, work: Work, event: InstanceReleased) -> None:
     state.unreleased.pop((work.copy, work.tier), None)
     if place.slots and copy.uncertain:
         state.slots[work.tier] = quarantine(state.slots[work.tier], place.slots)
-        state.quarantine[work.copy] = (*state.quarantine.get(work.copy, ()), (work.tier, place.slots))
+        state.quarantine[work.copy] = (
+            *state.quarantine.get(work.copy, ()),
+            (work.tier, place.slots),
+        )
         turn.heartbeat = True
     elif place.slots:
         state.slots[work.tier] = give(state.slots[work.tier], place.slots)
@@ -157,20 +209,28 @@ def released(turn: Turn, work: Work, event: InstanceReleased) -> None:
 
 
 def release_failed(turn: Turn, work: Work, event: WorkFailed) -> None:
-    """The slots stay counted, and the release is tried again. If the bytes were gone already (LOST), it is done."""
+    """The slots stay counted, and the release is tried again.
+
+    If the bytes were gone already (LOST), it is done.
+    """
     if event.reason is Reason.LOST:
         released(turn, work, InstanceReleased(event.job, event.copy))
         return
     key = (work.copy, work.tier)
     before = turn.state.unreleased.get(key)
     tries = 1 if before is None else before.tries + 1
-    delay = min(turn.config.release_retry_ms << min(tries - 1, 20), turn.config.release_retry_ms_max)
+    delay = min(
+        turn.config.release_retry_ms << min(tries - 1, 20), turn.config.release_retry_ms_max
+    )
     turn.state.unreleased[key] = Unreleased(turn.now + delay, tries)
 
 
 def retry_releases(turn: Turn) -> None:
-    """On Tick: try again the releases that are due. While one runs its entry stays, so that heartbeats name it. Its `at` is 0
-    meanwhile: with a time in the past the node would ask for one Tick after the other."""
+    """On Tick: try again the releases that are due.
+
+    While one runs its entry stays, so that heartbeats name it. Its `at` is 0 meanwhile: with a time
+    in the past the node would ask for one Tick after the other.
+    """
     for key, unreleased in list(turn.state.unreleased.items()):
         if 0 < unreleased.at <= turn.now:
             copy = turn.state.copies[key[0]]
@@ -180,7 +240,7 @@ def retry_releases(turn: Turn) -> None:
                 release(turn, key[0], place.instance)
 
 
-# ---- quarantine and loss -------------------------------------------------------------------------------------
+# ---- quarantine and loss
 
 
 def writer_uncertain(turn: Turn, event: WriterUncertain) -> None:
@@ -193,7 +253,9 @@ def writer_uncertain(turn: Turn, event: WriterUncertain) -> None:
 
 
 def quarantine_lifted(turn: Turn, event: QuarantineLifted) -> None:
-    """Nobody can write there any more: slots in quarantine are free, slots on their way need not go there."""
+    """Nobody can write there any more: slots in quarantine are free, slots on their way need not go
+    there.
+    """
     state = turn.state
     copy = state.copies.get(event.copy)
     lifted = state.quarantine.pop(event.copy, ())
@@ -208,8 +270,11 @@ def quarantine_lifted(turn: Turn, event: QuarantineLifted) -> None:
 
 
 def place_is_bad(turn: Turn, copy_id: CopyId, tier: Tier, reason: Reason) -> None:
-    """The bytes of one place are LOST or CORRUPT. Another place takes over, be it a spare. Without one the copy is lost: the
-    directory is told at once, so that it sends no more readers here, and the slots are released like those of any copy."""
+    """The bytes of one place are LOST or CORRUPT.
+
+    Another place takes over, be it a spare. Without one the copy is lost: the directory is told at
+    once, so that it sends no more readers here, and the slots are released like those of any copy.
+    """
     copy = turn.state.copies.get(copy_id)
     place = None if copy is None else place_of(copy, tier)
     if copy is None or place is None or copy.condition is not Condition.VERIFIED:
@@ -228,7 +293,10 @@ def place_is_bad(turn: Turn, copy_id: CopyId, tier: Tier, reason: Reason) -> Non
 
 
 def step_down(turn: Turn, copy: Copy, place: Place, spare: Place, *, bad: bool = False) -> None:
-    """The spare is read from now on, and `place` retires. The spare has slots again: they are free, as nobody else is there."""
+    """The spare is read from now on, and `place` retires.
+
+    The spare has slots again: they are free, as nobody else is there.
+    """
     source, target = place.instance.tier, spare.instance.tier
     again = turn.allocate(copy.id, copy.spec, target)
     if again is None:

@@ -1,22 +1,22 @@
 """Guards that others hold: processes and peers that touch bytes themselves (rule 6).
 
-A guard names an instance, not just a copy. It is given if the instance is verified (for writing: being filled), its copy
-is not being freed, and the node will be told of its owner's end. It ends by `Let`, by the kernel's word that the process has
-exited, or by withdrawal of the peer's registration, never by time. What has ended is settled: a place that was waiting for it
-is released.
+A guard names an instance, not just a copy. It is given if the instance is verified (for writing:
+being filled), its copy is not being freed, and the node will be told of its owner's end. It ends by
+`Let`, by the kernel's word that the process has exited, or by withdrawal of the peer's
+registration, never by time. What has ended is settled: a place that was waiting for it is released.
 """
 
 from __future__ import annotations
 
-from ..events import ProcessExited, RegistrationWithdrawn
-from ..evolve import evolve
-from ..ids import CopyId, NodeName, Tier
-from ..orders import PeerGone
-from ..reports import Condition
-from ..requests import Acquire, Guarded, Let, LetGo
-from .freeing import settle
-from .state import Copy, Guard, Kind, NodeState, mask_of, readable_place
-from .turn import Turn
+from pinfold.core.events import ProcessExited, RegistrationWithdrawn
+from pinfold.core.evolve import evolve
+from pinfold.core.ids import CopyId, NodeName, Tier
+from pinfold.core.node.context import Turn
+from pinfold.core.node.freeing import settle
+from pinfold.core.node.state import Copy, Guard, Kind, NodeState, mask_of, readable_place
+from pinfold.core.orders import PeerGone
+from pinfold.core.reports import Condition
+from pinfold.core.requests import Acquire, Guarded, Let, LetGo
 
 
 def why_unreadable(copy: Copy | None) -> tuple[str, str]:
@@ -50,7 +50,10 @@ def why_unwritable(copy: Copy | None, client: str) -> tuple[str, str]:
 
 
 def acquire(turn: Turn, request: Acquire) -> None:
-    """Give a guard. The same `(client, token)` gets the same guard while it lives: a lost answer leaks nothing."""
+    """Give a guard.
+
+    The same `(client, token)` gets the same guard while it lives: a lost answer leaks nothing.
+    """
     state = turn.state
     before = state.grants.get((request.client, request.token))
     if before is not None:
@@ -58,7 +61,12 @@ def acquire(turn: Turn, request: Acquire) -> None:
         if (guard.copy, guard.owner, guard.write) == (request.copy, request.owner, request.write):
             _answer(turn, guard)
         else:
-            turn.deny(request, "BadRequest", "this token already names another guard", check="token_unused")
+            turn.deny(
+                request,
+                "BadRequest",
+                "this token already names another guard",
+                check="token_unused",
+            )
         return
     copy = state.copies.get(request.copy)
     if request.write:
@@ -68,7 +76,12 @@ def acquire(turn: Turn, request: Acquire) -> None:
     if reason or copy is None:
         turn.deny(request, reason, check=check)
     elif not request.owner.startswith(turn.config.owners):
-        turn.deny(request, "BadRequest", "this node cannot detect the owner's exit: use Read or Write", check="owner_is_known")
+        turn.deny(
+            request,
+            "BadRequest",
+            "this node cannot detect the owner's exit: use Read or Write",
+            check="owner_is_known",
+        )
     elif len(state.guards) >= turn.config.guards_max:
         turn.deny(request, "Overloaded", check="guards_max")
     else:
@@ -78,9 +91,16 @@ def acquire(turn: Turn, request: Acquire) -> None:
             return
         number, tier = turn.number(), place.instance.tier
         guard = Guard(
-            number, copy.id, tier, request.owner, request.client, request.token,
-            request.write, request.stay, turn.now,
-        )  # fmt: skip
+            number,
+            copy.id,
+            tier,
+            request.owner,
+            request.client,
+            request.token,
+            request.write,
+            request.stay,
+            turn.now,
+        )
         state.guards[number] = guard
         state.grants[(request.client, request.token)] = number
         turn.count_guard(copy.id, tier, 1)
@@ -92,7 +112,9 @@ def acquire(turn: Turn, request: Acquire) -> None:
 def _answer(turn: Turn, guard: Guard) -> None:
     copy = turn.state.copies[guard.copy]
     instance = next(place.instance for place in copy.places if place.instance.tier == guard.tier)
-    answer = Guarded(turn.config.name, guard.token, guard.copy, guard.guard, guard.tier, instance.slots)
+    answer = Guarded(
+        turn.config.name, guard.token, guard.copy, guard.guard, guard.tier, instance.slots
+    )
     turn.reply(guard.client, answer, guard.copy)
 
 
@@ -122,16 +144,22 @@ def owner_gone(turn: Turn, event: ProcessExited | RegistrationWithdrawn) -> None
 
 
 def peer_gone(turn: Turn, event: PeerGone) -> None:
-    """A registration is over, for one shard: incarnations are numbered per shard, so only guards on its copies end."""
+    """A registration is over, for one shard: incarnations are numbered per shard, so only guards on
+    its copies end.
+    """
     owner = f"peer:{event.node}/{event.incarnation}"
-    gone = [g for g in turn.state.guards.values() if g.owner == owner and g.copy.shard == event.shard]
+    gone = [
+        g for g in turn.state.guards.values() if g.owner == owner and g.copy.shard == event.shard
+    ]
     for guard in gone:
         end_guard(turn, guard)
     turn.quiet = not gone
 
 
 def peers_of(state: NodeState, shard: int) -> tuple[tuple[NodeName, int], ...]:
-    """The registrations of other nodes that own guards on copies of this shard: `(node, incarnation)`, each once."""
+    """The registrations of other nodes that own guards on copies of this shard:
+    `(node, incarnation)`, each once.
+    """
     found: dict[tuple[NodeName, int], None] = {}
     for guard in state.guards.values():
         kind, _, peer = guard.owner.partition(":")
@@ -156,13 +184,17 @@ def stays(state: NodeState, copy: CopyId) -> bool:
 
 def guard_lines(state: NodeState) -> tuple[str, ...]:
     """Guards and running work, for people."""
-    guards = [f"guard {g.guard} on {g.copy} in {g.tier.name} by {g.owner}" for g in state.guards.values()]
+    guards = [
+        f"guard {g.guard} on {g.copy} in {g.tier.name} by {g.owner}" for g in state.guards.values()
+    ]
     works = [f"{w.kind.name} {w.job} on {w.copy} in {w.tier.name}" for w in state.works.values()]
     return (*guards, *works)
 
 
 def stuck_lines(state: NodeState, now: int, guard_stuck_ms: int, lines_max: int) -> tuple[str, ...]:
-    """What should have ended long ago, by name: reads, guards, running work, releases that fail (rule 6)."""
+    """What should have ended long ago, by name: reads, guards, running work, releases that fail
+    (rule 6).
+    """
     since = now - guard_stuck_ms
     lines = [
         f"reads of {tier.name} fail, and none has succeeded for {now - failed} ms"
@@ -170,9 +202,15 @@ def stuck_lines(state: NodeState, now: int, guard_stuck_ms: int, lines_max: int)
         if isinstance(tier, Tier)
     ]
     lines += [
-        f"guard {g.guard} on {g.copy} by {g.owner} for {now - g.since} ms" for g in state.guards.values() if g.since <= since
+        f"guard {g.guard} on {g.copy} by {g.owner} for {now - g.since} ms"
+        for g in state.guards.values()
+        if g.since <= since
     ]
-    lines += [f"{w.kind.name} {w.job} on {w.copy} for {now - w.since} ms" for w in state.works.values() if w.since <= since]
+    lines += [
+        f"{w.kind.name} {w.job} on {w.copy} for {now - w.since} ms"
+        for w in state.works.values()
+        if w.since <= since
+    ]
     lines += [
         f"release of {copy} in {tier.name} failed {unreleased.tries} times"
         for (copy, tier), unreleased in state.unreleased.items()

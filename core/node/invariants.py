@@ -1,7 +1,9 @@
-"""A node's part of the invariants: named functions over its state, run after each step by tests and checkers.
+"""A node's part of the invariants: named functions over its state, run after each step by tests and
+checkers.
 
-Each raises `InvariantViolation` under its id. `NODE_INVARIANTS` maps ids to functions; the whole list is in `core/invariants.py`.
-`links_never_fall` compares two states (FENCE-1's "never falls"), for callers that keep the one before.
+Each raises `InvariantViolation` under its id. `NODE_INVARIANTS` maps ids to functions; the whole
+list is in `core/invariants.py`. `links_never_fall` compares two states (FENCE-1's "never falls"),
+for callers that keep the one before.
 """
 
 from __future__ import annotations
@@ -9,11 +11,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from ..errors import InvariantViolation
-from ..ids import CopyId, Tier, manifest_hash
-from ..reports import Condition
-from .allocator import count_of, new_slots, page_slots, split
-from .state import Kind, NodeConfig, NodeState, Stage
+from pinfold.core.errors import InvariantViolation
+from pinfold.core.ids import CopyId, Tier, manifest_hash
+from pinfold.core.node.allocator import count_of, new_slots, page_slots, split
+from pinfold.core.node.state import Kind, NodeConfig, NodeState, Stage
+from pinfold.core.reports import Condition
 
 Check = Callable[[NodeState, NodeConfig], None]
 
@@ -24,44 +26,88 @@ def _must(true: bool, invariant: str, what: str) -> None:
 
 
 def guards_are_recounted(state: NodeState, _config: NodeConfig) -> None:
-    """USE-1: each guard and each running work touches a place that is there; a place counts exactly those."""
+    """USE-1: each guard and each running work touches a place that is there; a place counts exactly
+    those.
+    """
     touched: dict[tuple[CopyId, Tier], int] = {}
     for guard in state.guards.values():
         touched[(guard.copy, guard.tier)] = touched.get((guard.copy, guard.tier), 0) + 1
     for work in state.works.values():
         for key in work.touches:
             touched[key] = touched.get(key, 0) + 1
-    _must(touched == state.touched, "USE-1", f"guards are counted as {state.touched}, and are {touched}")
-    there = {(copy.id, place.instance.tier) for copy in state.copies.values() for place in copy.places}
-    _must(touched.keys() <= there, "USE-1", f"guards on places that are gone: {sorted(touched.keys() - there)}")
+    _must(
+        touched == state.touched,
+        "USE-1",
+        f"guards are counted as {state.touched}, and are {touched}",
+    )
+    there = {
+        (copy.id, place.instance.tier) for copy in state.copies.values() for place in copy.places
+    }
+    _must(
+        touched.keys() <= there,
+        "USE-1",
+        f"guards on places that are gone: {sorted(touched.keys() - there)}",
+    )
 
 
 def nothing_in_use_is_released(state: NodeState, _config: NodeConfig) -> None:
-    """USE-1: a place that somebody touches is not being released; exactly the RELEASING places have a release, running or due."""
+    """USE-1: a place that somebody touches is not being released; exactly the RELEASING places have
+    a release, running or due.
+    """
     releases = {(w.copy, w.tier) for w in state.works.values() if w.kind is Kind.RELEASE}
     for copy in state.copies.values():
         for place in copy.places:
             key = (copy.id, place.instance.tier)
             if place.stage is Stage.RELEASING:
-                _must(key not in state.touched, "USE-1", f"{copy.id} is released under {state.touched.get(key)} guards")
-                _must(key in releases or key in state.unreleased, "USE-1", f"no release is running for {copy.id}")
+                _must(
+                    key not in state.touched,
+                    "USE-1",
+                    f"{copy.id} is released under {state.touched.get(key)} guards",
+                )
+                _must(
+                    key in releases or key in state.unreleased,
+                    "USE-1",
+                    f"no release is running for {copy.id}",
+                )
             else:
-                _must(key not in releases, "USE-1", f"{copy.id} is released in stage {place.stage.name}")
+                _must(
+                    key not in releases,
+                    "USE-1",
+                    f"{copy.id} is released in stage {place.stage.name}",
+                )
             if place.stage is Stage.RETIRING:
-                _must(key in state.touched, "USE-1", f"{copy.id} retires without guards and is not released")
+                _must(
+                    key in state.touched,
+                    "USE-1",
+                    f"{copy.id} retires without guards and is not released",
+                )
 
 
 def slots_have_one_user(state: NodeState, _config: NodeConfig) -> None:
-    """USE-1: no slot belongs to two places, or to a place and the free list, or to a place and quarantine."""
+    """USE-1: no slot belongs to two places, or to a place and the free list, or to a place and
+    quarantine.
+    """
     taken = {tier: [0] * len(slots.free) for tier, slots in state.slots.items()}
-    users = [(copy.id, place.instance.tier, place.slots) for copy in state.copies.values() for place in copy.places]
-    users += [(copy, tier, slots) for copy, parts in state.quarantine.items() for tier, slots in parts]
+    users = [
+        (copy.id, place.instance.tier, place.slots)
+        for copy in state.copies.values()
+        for place in copy.places
+    ]
+    users += [
+        (copy, tier, slots) for copy, parts in state.quarantine.items() for tier, slots in parts
+    ]
     for copy_id, tier, runs in users:
         for page, bits in split(runs, page_slots(state.slots[tier].capacity)) if runs else ():
-            _must(not taken[tier][page] & bits, "USE-1", f"a slot among {runs} of {tier.name} has a second user {copy_id}")
+            _must(
+                not taken[tier][page] & bits,
+                "USE-1",
+                f"a slot among {runs} of {tier.name} has a second user {copy_id}",
+            )
             taken[tier][page] |= bits
     for tier, slots in state.slots.items():
-        for used, free, all_of_it in zip(taken[tier], slots.free, new_slots(slots.capacity).free, strict=True):
+        for used, free, all_of_it in zip(
+            taken[tier], slots.free, new_slots(slots.capacity).free, strict=True
+        ):
             _must(not used & free, "USE-1", f"a free slot of {tier.name} is in use")
             _must(used | free == all_of_it, "CAP-1", f"a slot of {tier.name} has leaked")
 
@@ -70,13 +116,28 @@ def used_is_recount(state: NodeState, _config: NodeConfig) -> None:
     """CAP-1: used = recount of the allocator <= capacity; quarantine likewise."""
     for tier, slots in state.slots.items():
         free = sum([page.bit_count() for page in slots.free])
-        _must(slots.used == slots.capacity - free, "CAP-1", f"{tier.name}: used {slots.used}, {free} free")
-        held = sum(count_of(n) for parts in state.quarantine.values() for where, n in parts if where == tier)
-        _must(slots.quarantined == held, "CAP-1", f"{tier.name}: quarantined {slots.quarantined}, found {held}")
+        _must(
+            slots.used == slots.capacity - free,
+            "CAP-1",
+            f"{tier.name}: used {slots.used}, {free} free",
+        )
+        held = sum(
+            count_of(n)
+            for parts in state.quarantine.values()
+            for where, n in parts
+            if where == tier
+        )
+        _must(
+            slots.quarantined == held,
+            "CAP-1",
+            f"{tier.name}: quarantined {slots.quarantined}, found {held}",
+        )
 
 
 def two_places_are_few(state: NodeState, config: NodeConfig) -> None:
-    """CAP-1: only moving copies have slots twice, and only as many move as `local_moves_max` allows."""
+    """CAP-1: only moving copies have slots twice, and only as many move as `local_moves_max`
+    allows.
+    """
     chosen = sum(not move.extra for move in state.moves.values())
     _must(chosen <= config.local_moves_max, "CAP-1", f"{chosen} local moves")
     if state.started:
@@ -95,24 +156,46 @@ def spares_are_in_nobodys_way(state: NodeState, _config: NodeConfig) -> None:
                 found[place.instance.tier][copy.id] = copy.spec.slots
     for tier, spares in state.spares.items():
         slots = state.slots[tier]
-        _must(set(spares) == set(found[tier]), "CAP-1", f"the listed spares of {tier.name} are not those that are there")
-        _must(slots.spare == sum(found[tier].values()), "CAP-1", f"{tier.name}: spare {slots.spare}, found {found[tier]}")
-        _must(slots.spare <= slots.room, "CAP-1", f"{tier.name}: {slots.spare} spare slots in {slots.room} free ones")
+        _must(
+            set(spares) == set(found[tier]),
+            "CAP-1",
+            f"the listed spares of {tier.name} are not those that are there",
+        )
+        _must(
+            slots.spare == sum(found[tier].values()),
+            "CAP-1",
+            f"{tier.name}: spare {slots.spare}, found {found[tier]}",
+        )
+        _must(
+            slots.spare <= slots.room,
+            "CAP-1",
+            f"{tier.name}: {slots.spare} spare slots in {slots.room} free ones",
+        )
 
 
 def readable_is_verified(state: NodeState, _config: NodeConfig) -> None:
-    """COPY-1: a place may be given to readers only in a copy that was verified against a manifest."""
+    """COPY-1: a place may be given to readers only in a copy that was verified against a
+    manifest.
+    """
     for copy in state.copies.values():
         if copy.condition is Condition.VERIFIED:
             _must(copy.manifest != b"", "COPY-1", f"{copy.id} is verified without a manifest")
-            _must(not copy.failed and copy.ending is None, "COPY-1", f"{copy.id} failed, or its write goes on")
+            _must(
+                not copy.failed and copy.ending is None,
+                "COPY-1",
+                f"{copy.id} failed, or its write goes on",
+            )
         else:
             ready = any(place.stage in (Stage.VERIFIED, Stage.SPARE) for place in copy.places)
-            _must(not ready, "COPY-1", f"{copy.id} is {copy.condition.name} and has a readable place")
+            _must(
+                not ready, "COPY-1", f"{copy.id} is {copy.condition.name} and has a readable place"
+            )
 
 
 def verified_has_a_place(state: NodeState, _config: NodeConfig) -> None:
-    """COPY-2, the node's part: a verified copy has a verified instance; warmth lists exactly those."""
+    """COPY-2, the node's part: a verified copy has a verified instance; warmth lists exactly
+    those.
+    """
     for copy in state.copies.values():
         if copy.condition is Condition.VERIFIED:
             ready = any(place.stage is Stage.VERIFIED for place in copy.places)
@@ -124,16 +207,30 @@ def verified_has_a_place(state: NodeState, _config: NodeConfig) -> None:
             for place in copy.places
             if place.stage is Stage.VERIFIED and place.instance.tier == tier
         }
-        _must(there == set(warmth), "COPY-2", f"the LRU list of {tier.name} differs from its verified copies")
+        _must(
+            there == set(warmth),
+            "COPY-2",
+            f"the LRU list of {tier.name} differs from its verified copies",
+        )
 
 
 def freeing_is_final(state: NodeState, _config: NodeConfig) -> None:
-    """COPY-3: a copy that is being freed has no job, no pending end and no place that could be given to anybody."""
+    """COPY-3: a copy that is being freed has no job, no pending end and no place that could be
+    given to anybody.
+    """
     for copy in state.copies.values():
         if copy.condition is Condition.FREEING:
-            _must(copy.id not in state.jobs and copy.ending is None, "COPY-3", f"{copy.id} has work left to begin")
+            _must(
+                copy.id not in state.jobs and copy.ending is None,
+                "COPY-3",
+                f"{copy.id} has work left to begin",
+            )
             for place in copy.places:
-                _must(place.stage >= Stage.RETIRING, "COPY-3", f"{copy.id} is FREEING, place {place.stage.name}")
+                _must(
+                    place.stage >= Stage.RETIRING,
+                    "COPY-3",
+                    f"{copy.id} is FREEING, place {place.stage.name}",
+                )
 
 
 def checksums_are_the_manifests(state: NodeState, _config: NodeConfig) -> None:
@@ -141,25 +238,41 @@ def checksums_are_the_manifests(state: NodeState, _config: NodeConfig) -> None:
     for copy in state.copies.values():
         if copy.condition is Condition.VERIFIED and copy.checksums:
             found = manifest_hash(copy.spec.checksum, copy.spec.sizes, copy.checksums)
-            _must(found == copy.manifest, "BYTES-1", f"{copy.id}: the known checksums are not the manifest's")
+            _must(
+                found == copy.manifest,
+                "BYTES-1",
+                f"{copy.id}: the known checksums are not the manifest's",
+            )
 
 
 def orders_come_from_registrations(state: NodeState, _config: NodeConfig) -> None:
     """FENCE-1: without an incarnation no order was taken."""
     for link in state.links.values():
-        _must(link.incarnation > 0 or (link.number, link.term) == (0, 0), "FENCE-1", f"shard {link.shard}")
+        _must(
+            link.incarnation > 0 or (link.number, link.term) == (0, 0),
+            "FENCE-1",
+            f"shard {link.shard}",
+        )
 
 
 def tables_keep_their_limits(state: NodeState, config: NodeConfig) -> None:
-    """ANSWER-1 needs rule 13: what waits is bounded, has an end, and names something that is there."""
+    """ANSWER-1 needs rule 13: what waits is bounded, has an end, and names something that is
+    there.
+    """
     _must(len(state.guards) <= config.guards_max, "ANSWER-1", "guards above their limit")
     _must(len(state.jobs) <= config.jobs_max, "ANSWER-1", "jobs above their limit")
-    _must(sorted(state.grants.values()) == sorted(state.guards), "ANSWER-1", "grants are not the guards")
+    _must(
+        sorted(state.grants.values()) == sorted(state.guards),
+        "ANSWER-1",
+        "grants are not the guards",
+    )
     for token, copy_id in state.tokens.items():
         job = state.jobs.get(copy_id)
         _must(job is not None and job.token == token, "ANSWER-1", f"token {token} names no job")
     for job in state.jobs.values():
-        waits = job.ask_at > 0 or job.storing or any(w.copy == job.copy for w in state.works.values())
+        waits = (
+            job.ask_at > 0 or job.storing or any(w.copy == job.copy for w in state.works.values())
+        )
         _must(bool(waits), "ANSWER-1", f"the job of {job.copy} waits for nothing")
     for copy in state.copies.values():
         if copy.ending is not None:
@@ -168,21 +281,41 @@ def tables_keep_their_limits(state: NodeState, config: NodeConfig) -> None:
 
 
 def waiting_ends(state: NodeState, config: NodeConfig) -> None:
-    """ANSWER-1: orders wait only for local moves, exactly the copies without a place wait, and parked writes are bounded."""
-    _must(not state.waiting or bool(state.moves), "ANSWER-1", "orders wait for space, but no local move runs")
+    """ANSWER-1: orders wait only for local moves, exactly the copies without a place wait, and
+    parked writes are bounded.
+    """
+    _must(
+        not state.waiting or bool(state.moves),
+        "ANSWER-1",
+        "orders wait for space, but no local move runs",
+    )
     placeless = {copy.id for copy in state.copies.values() if not copy.places and not copy.failed}
-    _must(placeless == set(state.waiting), "ANSWER-1", "the admission queue differs from the copies without a place")
+    _must(
+        placeless == set(state.waiting),
+        "ANSWER-1",
+        "the admission queue differs from the copies without a place",
+    )
     parked = sum(len(waiting.writes) for waiting in state.waiting.values())
     _must(parked <= config.writes_max, "ANSWER-1", "parked writes above their limit")
 
 
 def links_never_fall(before: NodeState, after: NodeState) -> None:
-    """FENCE-1, EPOCH-1: over one step term and incarnation never fall, nor the number within them; fenced is final."""
+    """FENCE-1, EPOCH-1: over one step term and incarnation never fall, nor the number within them;
+    fenced is final.
+    """
     for shard, old in before.links.items():
         new = after.links[shard]
-        _must(new.term >= old.term and new.incarnation >= old.incarnation, "EPOCH-1", f"shard {shard} went back")
+        _must(
+            new.term >= old.term and new.incarnation >= old.incarnation,
+            "EPOCH-1",
+            f"shard {shard} went back",
+        )
         if (new.term, new.incarnation) == (old.term, old.incarnation):
-            _must(new.number >= old.number, "FENCE-1", f"shard {shard}: number {old.number} -> {new.number}")
+            _must(
+                new.number >= old.number,
+                "FENCE-1",
+                f"shard {shard}: number {old.number} -> {new.number}",
+            )
     _must(after.fenced or not before.fenced, "FENCE-1", "a fenced node came back")
 
 

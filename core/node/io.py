@@ -1,18 +1,33 @@
-"""Writing and reading: `Write`, `EndWrite`, `AbortWrite`, `Read`, and the completions of their byte work.
+"""Writing and reading: `Write`, `EndWrite`, `AbortWrite`, `Read`, and the completions of their byte
+work.
 
-A write ends here, with a manifest: the node reads back what is really there and only then calls the copy verified (why 8). A read
-gives bytes whose checksums it has compared, or an error (BYTES-1).
+A write ends here, with a manifest: the node reads back what is really there and only then calls the
+copy verified (why 8). A read gives bytes whose checksums it has compared, or an error (BYTES-1).
 """
 
 from __future__ import annotations
 
-from ..effects import LoadBlocks, StoreBlocks, VerifyInstance
-from ..errors import InvariantViolation
-from ..events import BlocksLoaded, InstanceVerified, WorkFailed
-from ..evolve import evolve
-from ..ids import CopyId, Peer, Reason, manifest_hash
-from ..reports import Condition, CopyFailed, Sealed
-from ..requests import (
+from pinfold.core.effects import LoadBlocks, StoreBlocks, VerifyInstance
+from pinfold.core.errors import InvariantViolation
+from pinfold.core.events import BlocksLoaded, InstanceVerified, WorkFailed
+from pinfold.core.evolve import evolve
+from pinfold.core.ids import CopyId, Peer, Reason, manifest_hash
+from pinfold.core.node.context import Turn
+from pinfold.core.node.freeing import place_is_bad, settle
+from pinfold.core.node.guards import stores_running, why_unreadable, why_unwritable, writer_guard
+from pinfold.core.node.state import (
+    Copy,
+    Ending,
+    Kind,
+    Stage,
+    Work,
+    mask_of,
+    place_of,
+    readable_place,
+)
+from pinfold.core.node.tiering import promote
+from pinfold.core.reports import Condition, CopyFailed, Sealed
+from pinfold.core.requests import (
     AbortWrite,
     Blocks,
     EndWrite,
@@ -22,36 +37,47 @@ from ..requests import (
     WriteAborted,
     WriteEnded,
     Written,
-)  # fmt: skip
-from .freeing import place_is_bad, settle
-from .guards import stores_running, why_unreadable, why_unwritable, writer_guard
-from .state import Copy, Ending, Kind, Stage, Work, mask_of, place_of, readable_place
-from .tiers import promote
-from .turn import Turn
+)
 
 
 def bad_blocks(blocks: tuple[int, ...], count: int) -> bool:
     """Whether these are not distinct indices of a group of `count` blocks, at least one of them."""
-    return not blocks or min(blocks) < 0 or max(blocks) >= count or mask_of(blocks).bit_count() != len(blocks)
+    return (
+        not blocks
+        or min(blocks) < 0
+        or max(blocks) >= count
+        or mask_of(blocks).bit_count() != len(blocks)
+    )
 
 
 def too_many(turn: Turn, kind: Kind, limit: int) -> bool:
-    """Whether `limit` works of this kind run. All work is counted first: that alone answers nearly always."""
+    """Whether `limit` works of this kind run.
+
+    All work is counted first: that alone answers nearly always.
+    """
     works = turn.state.works
     return len(works) >= limit and sum(1 for work in works.values() if work.kind is kind) >= limit
 
 
-# ---- writing -------------------------------------------------------------------------------------------------
+# ---- writing
 
 
 def write(turn: Turn, request: Write) -> None:
     """Store blocks of a reserved copy; the running store is the write guard."""
     copy = turn.state.copies.get(request.copy)
-    if request.manifest and copy is not None and (copy.condition is Condition.VERIFIED or _is_of(copy.ending, request)):
+    if (
+        request.manifest
+        and copy is not None
+        and (copy.condition is Condition.VERIFIED or _is_of(copy.ending, request))
+    ):
         end_write(turn, request)  # repeated: these blocks are there
         return
     if copy is not None and copy.condition is Condition.VERIFIED and _has_them(copy, request):
-        turn.reply(request.client, Written(turn.config.name, request.token, copy.id, request.blocks), copy.id)
+        turn.reply(
+            request.client,
+            Written(turn.config.name, request.token, copy.id, request.blocks),
+            copy.id,
+        )
         return
     reason, check = why_unwritable(copy, request.client)
     if check == "has_space":
@@ -64,9 +90,19 @@ def write(turn: Turn, request: Write) -> None:
     if count > turn.config.request_blocks_max:
         turn.deny(request, "TooLarge", check="request_blocks_max")
     elif bad_blocks(request.blocks, len(copy.spec.sizes)):
-        turn.deny(request, "BadRequest", "block indexes must be distinct and in range", check="blocks_in_range")
+        turn.deny(
+            request,
+            "BadRequest",
+            "block indexes must be distinct and in range",
+            check="blocks_in_range",
+        )
     elif len(request.checksums) != count or len(request.data) not in (0, count):
-        turn.deny(request, "BadRequest", "expected one checksum and one buffer per block", check="lengths_equal")
+        turn.deny(
+            request,
+            "BadRequest",
+            "expected one checksum and one buffer per block",
+            check="lengths_equal",
+        )
     elif too_many(turn, Kind.STORE, turn.config.writes_max):
         turn.deny(request, "Overloaded", check="writes_max")
     else:
@@ -77,19 +113,34 @@ def write(turn: Turn, request: Write) -> None:
                 return
             if running & mask:
                 # nobody can say which of two stores to one block is the later one
-                turn.deny(request, "Overloaded", "one of these blocks is already being written", check="one_store_per_block")
+                turn.deny(
+                    request,
+                    "Overloaded",
+                    "one of these blocks is already being written",
+                    check="one_store_per_block",
+                )
                 return
         instance = copy.places[0].instance
         job = turn.begin(
-            Kind.STORE, copy.id, instance.tier, ((copy.id, instance.tier),),
-            client=request.client, token=request.token, blocks=request.blocks, checksums=request.checksums,
+            Kind.STORE,
+            copy.id,
+            instance.tier,
+            ((copy.id, instance.tier),),
+            client=request.client,
+            token=request.token,
+            blocks=request.blocks,
+            checksums=request.checksums,
             manifest=request.manifest,
-        )  # fmt: skip
-        turn.transfer(StoreBlocks(job, instance, copy.spec, request.blocks, request.checksums, request.data))
+        )
+        turn.transfer(
+            StoreBlocks(job, instance, copy.spec, request.blocks, request.checksums, request.data)
+        )
 
 
 def _has_them(copy: Copy, request: Write) -> bool:
-    """Whether the copy was sealed with these very blocks, by who sends them again: the answer was lost."""
+    """Whether the copy was sealed with these very blocks, by who sends them again: the answer was
+    lost.
+    """
     known = copy.checksums
     if copy.writer != request.client or bad_blocks(request.blocks, len(known)):
         return False
@@ -105,7 +156,10 @@ def note_stored(copy: Copy, blocks: tuple[int, ...], checksums: tuple[int, ...])
 
 
 def write_stored(turn: Turn, work: Work) -> None:
-    """The store of a `Write` is done. If the write has ended meanwhile the blocks went nowhere, and the writer is told so."""
+    """The store of a `Write` is done.
+
+    If the write has ended meanwhile the blocks went nowhere, and the writer is told so.
+    """
     copy = turn.state.copies[work.copy]
     if copy.condition is Condition.FREEING:
         turn.refuse(work.client, work.token, copy.id, "Freeing", check="not_freeing")
@@ -114,9 +168,13 @@ def write_stored(turn: Turn, work: Work) -> None:
     else:
         copy = turn.put(note_stored(copy, work.blocks, work.checksums))
         if work.manifest and copy.ending is None and writer_guard(turn.state, copy.id) is None:
-            copy = turn.put(evolve(copy, ending=Ending(work.client, work.token, work.manifest, work.blocks)))
+            copy = turn.put(
+                evolve(copy, ending=Ending(work.client, work.token, work.manifest, work.blocks))
+            )
         else:
-            turn.reply(work.client, Written(turn.config.name, work.token, copy.id, work.blocks), copy.id)
+            turn.reply(
+                work.client, Written(turn.config.name, work.token, copy.id, work.blocks), copy.id
+            )
         go_on_ending(turn, copy)
     settle(turn, work.copy)
 
@@ -138,12 +196,17 @@ def _is_of(ending: Ending | None, request: EndWrite | Write) -> bool:
 
 
 def end_write(turn: Turn, request: EndWrite | Write) -> None:
-    """Verify the bytes against the writer's manifest. If the copy is verified already, answer and report the same again."""
+    """Verify the bytes against the writer's manifest.
+
+    If the copy is verified already, answer and report the same again.
+    """
     copy = turn.state.copies.get(request.copy)
     if copy is not None and copy.condition is Condition.VERIFIED and not copy.store:
         if copy.manifest == request.manifest:
             turn.tell(Sealed(copy.id, copy.manifest), copy.id.shard)
-            turn.reply(request.client, WriteEnded(turn.config.name, request.token, copy.id, copy.manifest))
+            turn.reply(
+                request.client, WriteEnded(turn.config.name, request.token, copy.id, copy.manifest)
+            )
         else:
             turn.deny(request, "ManifestMismatch", check="manifest_equal")
         return
@@ -155,8 +218,15 @@ def end_write(turn: Turn, request: EndWrite | Write) -> None:
     if reason or copy is None:
         turn.deny(request, reason, check=check)
     elif holder is not None:
-        # under a write guard the bytes may still change: what is verified now might not be what is read later
-        turn.deny(request, "Incomplete", "a write guard is held", check="no_write_guard", holder=holder.owner)
+        # under a write guard the bytes may still change: what is verified now might not be what is
+        # read later
+        turn.deny(
+            request,
+            "Incomplete",
+            "a write guard is held",
+            check="no_write_guard",
+            holder=holder.owner,
+        )
     elif not stores_running(turn.state, copy.id) and _why_not_whole(copy, request.manifest):
         turn.deny(request, _why_not_whole(copy, request.manifest), check="blocks_all_stored")
     else:
@@ -165,7 +235,10 @@ def end_write(turn: Turn, request: EndWrite | Write) -> None:
 
 
 def _why_not_whole(copy: Copy, manifest: bytes) -> str:
-    """The refusal that the stored blocks alone justify, or "". A mapped copy's blocks are known by reading them only."""
+    """The refusal that the stored blocks alone justify, or "".
+
+    A mapped copy's blocks are known by reading them only.
+    """
     count = len(copy.spec.sizes)
     if copy.mapped:
         return ""
@@ -184,8 +257,13 @@ def go_on_ending(turn: Turn, copy: Copy) -> None:
     reason = _why_not_whole(copy, ending.manifest)
     if reason:
         turn.put(evolve(copy, ending=None))
-        if ending.blocks and reason == "Incomplete":  # its blocks are there; others are late or lost
-            turn.reply(ending.client, Written(turn.config.name, ending.token, copy.id, ending.blocks), copy.id)
+        # Its blocks are there; others are late or lost.
+        if ending.blocks and reason == "Incomplete":
+            turn.reply(
+                ending.client,
+                Written(turn.config.name, ending.token, copy.id, ending.blocks),
+                copy.id,
+            )
         else:
             turn.refuse(ending.client, ending.token, copy.id, reason, check="blocks_all_stored")
         return
@@ -203,8 +281,11 @@ def become_verified(turn: Turn, copy: Copy, manifest: bytes) -> None:
     """All bytes were verified against `manifest`: the copy is readable from now on (COPY-1)."""
     known = () if copy.mapped else copy.checksums
     if known and manifest_hash(copy.spec.checksum, copy.spec.sizes, known) != manifest:
-        known = ()  # a peer told other checksums than those of its bytes; the verified bytes will tell
-    copy = evolve(copy, condition=Condition.VERIFIED, manifest=manifest, checksums=known, ending=None)
+        # A peer told other checksums than those of its bytes; the verified bytes will tell.
+        known = ()
+    copy = evolve(
+        copy, condition=Condition.VERIFIED, manifest=manifest, checksums=known, ending=None
+    )
     turn.set_place(copy, evolve(copy.places[0], stage=Stage.VERIFIED))
     if turn.state.unwritten is not None:
         turn.state.unwritten.append(copy.id)
@@ -221,7 +302,9 @@ def write_verified(turn: Turn, work: Work, event: InstanceVerified) -> None:
         turn.reply(ending.client, answer, copy.id)
     elif ending is not None:
         turn.put(evolve(copy, ending=None))
-        turn.refuse(ending.client, ending.token, copy.id, "ManifestMismatch", check="manifest_equal")
+        turn.refuse(
+            ending.client, ending.token, copy.id, "ManifestMismatch", check="manifest_equal"
+        )
     settle(turn, work.copy)
 
 
@@ -237,23 +320,29 @@ def write_not_verified(turn: Turn, work: Work, event: WorkFailed) -> None:
 
 
 def abort_write(turn: Turn, request: AbortWrite) -> None:
-    """No more writes. The copy keeps its slots until the directory frees it; saying it again says the same."""
+    """No more writes.
+
+    The copy keeps its slots until the directory frees it; saying it again says the same.
+    """
     copy = turn.state.copies.get(request.copy)
     reason, check = why_unwritable(copy, request.client)
     if copy is not None and not copy.store and reason in ("Overloaded", "StaleCopy"):
-        reason = ""  # a pending end, or a write that has failed already, is no reason not to give up
+        # A pending end, or a write that has failed already, is no reason not to give up.
+        reason = ""
     if reason or copy is None:
         turn.deny(request, reason, check=check)
         return
     if copy.ending is not None:
-        turn.refuse(copy.ending.client, copy.ending.token, copy.id, "Cancelled", check="write_not_aborted")
+        turn.refuse(
+            copy.ending.client, copy.ending.token, copy.id, "Cancelled", check="write_not_aborted"
+        )
     turn.stop_waiting(copy.id, "Cancelled", "write_not_aborted")
     copy = turn.put(evolve(copy, ending=None, failed=copy.failed or Reason.CANCELLED))
     turn.tell(CopyFailed(copy.id, copy.failed), copy.id.shard)
     turn.reply(request.client, WriteAborted(turn.config.name, request.token, copy.id), copy.id)
 
 
-# ---- reading -------------------------------------------------------------------------------------------------
+# ---- reading
 
 
 def read(turn: Turn, request: Read) -> None:
@@ -265,35 +354,58 @@ def read(turn: Turn, request: Read) -> None:
     elif len(request.blocks) > turn.config.request_blocks_max:
         turn.deny(request, "TooLarge", check="request_blocks_max")
     elif bad_blocks(request.blocks, len(copy.spec.sizes)):
-        turn.deny(request, "BadRequest", "block indexes must be distinct and in range", check="blocks_in_range")
+        turn.deny(
+            request,
+            "BadRequest",
+            "block indexes must be distinct and in range",
+            check="blocks_in_range",
+        )
     elif too_many(turn, Kind.LOAD, turn.config.reads_max):
         turn.deny(request, "Overloaded", check="reads_max")
     else:
         load(turn, copy, request.client, request.token, request.blocks, request.patient)
 
 
-def load(turn: Turn, copy: Copy, client: Peer, token: str, blocks: tuple[int, ...], patient: bool = False) -> None:
-    """Begin the load of a readable copy. While its checksums are not known all blocks are read, because only together can they
-    be compared with the manifest; after that, one by one."""
+def load(
+    turn: Turn, copy: Copy, client: Peer, token: str, blocks: tuple[int, ...], patient: bool = False
+) -> None:
+    """Begin the load of a readable copy.
+
+    While its checksums are not known all blocks are read, because only together can they be
+    compared with the manifest; after that, one by one.
+    """
     place = readable_place(copy, turn.config)
     if place is None:
         raise InvariantViolation("COPY-2", f"{copy.id} is verified and has no verified place")
     loaded = blocks if copy.checksums else tuple(range(len(copy.spec.sizes)))
     tier = place.instance.tier
     job = turn.begin(
-        Kind.LOAD, copy.id, tier, ((copy.id, tier),), client=client, token=token, blocks=blocks, loaded=loaded, patient=patient
+        Kind.LOAD,
+        copy.id,
+        tier,
+        ((copy.id, tier),),
+        client=client,
+        token=token,
+        blocks=blocks,
+        loaded=loaded,
+        patient=patient,
     )
     turn.transfer(LoadBlocks(job, place.instance, copy.spec, loaded))
 
 
 def blocks_loaded(turn: Turn, work: Work, event: BlocksLoaded) -> None:
-    """Compare, then answer. If the checksums are not the sealed ones, read another place; refuse if there is none."""
+    """Compare, then answer.
+
+    If the checksums are not the sealed ones, read another place; refuse if there is none.
+    """
     copy = turn.state.copies[work.copy]
     known = copy.checksums
     if len(event.checksums) != len(work.loaded) or len(event.data) not in (0, len(work.loaded)):
         same = False
     elif known:
-        same = all(known[block] == found for block, found in zip(work.loaded, event.checksums, strict=True))
+        same = all(
+            known[block] == found for block, found in zip(work.loaded, event.checksums, strict=True)
+        )
     else:
         same = manifest_hash(copy.spec.checksum, copy.spec.sizes, event.checksums) == copy.manifest
         if same:
@@ -307,7 +419,15 @@ def blocks_loaded(turn: Turn, work: Work, event: BlocksLoaded) -> None:
     data = tuple([event.data[at[block]] for block in work.blocks]) if event.data else ()
     sizes = tuple([copy.spec.sizes[block] for block in work.blocks])
     answer = Blocks(
-        turn.config.name, work.token, copy.id, work.blocks, sizes, copy.spec.checksum, checksums, work.tier, data
+        turn.config.name,
+        work.token,
+        copy.id,
+        work.blocks,
+        sizes,
+        copy.spec.checksum,
+        checksums,
+        work.tier,
+        data,
     )
     turn.reply(work.client, answer, copy.id)
     place = place_of(copy, work.tier)
@@ -333,7 +453,10 @@ def have_read(turn: Turn, request: HaveRead) -> None:
 
 
 def _note_read(turn: Turn, copy: CopyId, count: int) -> None:
-    """For the next heartbeat: the directory sees no reads. One of several requests counts once, by the first block."""
+    """For the next heartbeat: the directory sees no reads.
+
+    One of several requests counts once, by the first block.
+    """
     reads = turn.state.reads
     reads[copy] = reads.pop(copy, 0) + count
     if len(reads) > turn.config.reads_told_max:
@@ -342,30 +465,43 @@ def _note_read(turn: Turn, copy: CopyId, count: int) -> None:
 
 
 def load_failed(turn: Turn, work: Work, event: WorkFailed) -> None:
-    """A read error alone costs nothing. Bytes that are LOST or CORRUPT cost the place that they are in, and so do errors that
-    last."""
-    reason = Reason.LOST if event.reason is Reason.FAILED and _is_past_hope(turn, work) else event.reason
+    """A read error alone costs nothing.
+
+    Bytes that are LOST or CORRUPT cost the place that they are in, and so do errors that last.
+    """
+    reason = (
+        Reason.LOST if event.reason is Reason.FAILED and _is_past_hope(turn, work) else event.reason
+    )
     if reason in (Reason.LOST, Reason.CORRUPT):
         _read_elsewhere(turn, work, reason, event.detail)
     else:
         retry = turn.config.fetch_retry_ms
-        turn.refuse(work.client, work.token, work.copy, "TierFailed", event.detail, retry_after_ms=retry)
+        turn.refuse(
+            work.client, work.token, work.copy, "TierFailed", event.detail, retry_after_ms=retry
+        )
         settle(turn, work.copy)
 
 
 def _is_past_hope(turn: Turn, work: Work) -> bool:
-    """Whether somebody waits for this read, and all have failed there for long. The groups of a disk that is gone could not be
-    put again; one that comes back in time still has all of them, and later those that nobody has asked for."""
+    """Whether somebody waits for this read, and all have failed there for long.
+
+    The groups of a disk that is gone could not be put again; one that comes back in time still has
+    all of them, and later those that nobody has asked for.
+    """
     if not work.client:
         return False
     unreadable = turn.state.unreadable
-    since = min(unreadable.setdefault(copy_or_tier, turn.now) for copy_or_tier in (work.copy, work.tier))
+    since = min(
+        unreadable.setdefault(copy_or_tier, turn.now) for copy_or_tier in (work.copy, work.tier)
+    )
     return turn.now - since >= turn.config.unreadable_limit_ms
 
 
 def read_back(turn: Turn) -> None:
-    """On Tick: read one copy whose bytes are to be compared, unless another is being read. So what has rotted is found before
-    somebody needs it."""
+    """On Tick: read one copy whose bytes are to be compared, unless another is being read.
+
+    So what has rotted is found before somebody needs it.
+    """
     state, config = turn.state, turn.config
     if config.scrub_ms and state.scrub_at <= turn.now:
         if state.scrub_at:
@@ -381,7 +517,11 @@ def read_back(turn: Turn) -> None:
         copy_id, always = next(iter(state.uncompared.items()))
         del state.uncompared[copy_id]
         copy = state.copies.get(copy_id)
-        if copy is not None and copy.condition is Condition.VERIFIED and (always or not copy.checksums):
+        if (
+            copy is not None
+            and copy.condition is Condition.VERIFIED
+            and (always or not copy.checksums)
+        ):
             load(turn, copy, Peer(""), "", tuple(range(len(copy.spec.sizes))))
             return
 

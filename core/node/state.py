@@ -1,7 +1,8 @@
 """What a node knows: its limits, and the records of its copies, guards, byte work, jobs and links.
 
-Records are treated as frozen: a change builds a new record and swaps it into the state's dicts, so `NodeState.copy` copies
-dicts only. Times are absolute, in milliseconds of the caller's clock. There is no other state anywhere in the machine.
+Records are treated as frozen: a change builds a new record and swaps it into the state's dicts, so
+`NodeState.copy` copies dicts only. Times are absolute, in milliseconds of the caller's clock. There
+is no other state anywhere in the machine.
 
     Copy --places--> Place --instance--> (tier, slots)      where the bytes are
     Guard, Work  --touch--> Place                           who touches them
@@ -16,21 +17,24 @@ from typing import Final
 
 from attrs import Factory, define
 
-from ..commands import Spec
-from ..effects import Instance
-from ..ids import CopyId, GroupId, Key, Layout, NodeName, Peer, Reason, Runs, Tier
-from ..orders import Fetch, Reserve
-from ..reports import Condition, Lasting, TierFill
-from ..requests import Write
-from .allocator import Slots, new_slots
+from pinfold.core.commands import Spec
+from pinfold.core.effects import Instance
+from pinfold.core.ids import CopyId, GroupId, Key, Layout, NodeName, Peer, Reason, Runs, Tier
+from pinfold.core.node.allocator import Slots, new_slots
+from pinfold.core.orders import Fetch, Reserve
+from pinfold.core.reports import Condition, Lasting, TierFill
+from pinfold.core.requests import Write
 
 SPEC_CHARS_MAX: Final = 2**20
-"""How much of one part of an inventory, or of a store's list, may be Specs: a message has an end."""
+"""How much of one part of an inventory, or of a store's list, may be Specs: a message has an
+end.
+"""
 
 
 @define(frozen=True)
 class TierRoom:
-    """One local tier. Above `high_percent` of its slots the coldest copies go down a tier, until `low_percent`.
+    """One local tier. Above `high_percent` of its slots the coldest copies go down a tier, until
+    `low_percent`.
 
     `slab`: instances are named by slot; otherwise by copy id (files), and slots are only counted.
     """
@@ -46,7 +50,10 @@ class TierRoom:
 
 @define(frozen=True)
 class NodeConfig:
-    """Node configuration, in ms and slots (`ids.SLOT_BYTES`). A field's docstring is the description of its setting."""
+    """Node configuration, in ms and slots (`ids.SLOT_BYTES`).
+
+    A field's docstring is the description of its setting.
+    """
 
     name: NodeName
     address: Peer
@@ -58,7 +65,9 @@ class NodeConfig:
     group_slots: int = 8
     """The largest group, in slots."""
     tenant: str = ""
-    """The only tenant whose groups enter DRAM, so that its clients may read shared memory. Empty: all tenants."""
+    """The only tenant whose groups enter DRAM, so that its clients may read shared memory. Empty:
+    all tenants.
+    """
     heartbeat_ms: int = 1_000
     """Interval between heartbeats to the directory."""
     inventory_ms: int = 60_000
@@ -68,15 +77,21 @@ class NodeConfig:
     register_ms_max: int = 5_000
     """Longest delay between registration attempts."""
     promote: bool = True
-    """Promote a copy that is read or prefetched from a slow tier. Colder copies are demoted to make space."""
+    """Promote a copy that is read or prefetched from a slow tier. Colder copies are demoted to make
+    space.
+    """
     local_moves_max: int = 32
-    """Maximum concurrent moves between local tiers. A moving copy occupies both tiers until the source is released."""
+    """Maximum concurrent moves between local tiers. A moving copy occupies both tiers until the
+    source is released.
+    """
     move_retry_ms: int = 1_000
     """Delay after a failed move between local tiers."""
     fetch_chunk: int = 32
     """Maximum blocks per request when fetching a copy from another node."""
     fetch_bytes: int = 1 << 20
-    """Maximum size of one fetch request, unless a single block is larger. Larger requests delay the source's other readers."""
+    """Maximum size of one fetch request, unless a single block is larger. Larger requests delay the
+    source's other readers.
+    """
     fetches_bytes_max: int = 8 << 20
     """Maximum bytes in flight from one source node. Further fetches wait."""
     fetch_timeout_ms: int = 1_000
@@ -100,7 +115,9 @@ class NodeConfig:
     copies_max: int = 1_000_000
     """Maximum copies on the node."""
     owners: tuple[str, ...] = ("process:", "peer:")
-    """Kinds of guard owner whose exit is reported to the node. Others get no guards, which would never be released."""
+    """Kinds of guard owner whose exit is reported to the node. Others get no guards, which would
+    never be released.
+    """
     guards_max: int = 1_024
     """Maximum open guards."""
     jobs_max: int = 64
@@ -114,17 +131,25 @@ class NodeConfig:
     read_back_ms: int = 100
     """Pause between two copies during background checksum verification."""
     scrub_ms: int = 86_400_000
-    """Interval between scrubs, which verify all file-backed copies to detect corruption early. 0 disables scrubbing."""
+    """Interval between scrubs, which verify all file-backed copies to detect corruption early. 0
+    disables scrubbing.
+    """
     unreadable_limit_ms: int = 300_000
-    """How long all reads of a copy, or of its tier, may fail before the copy is declared lost and can be rewritten."""
+    """How long all reads of a copy, or of its tier, may fail before the copy is declared lost and
+    can be rewritten.
+    """
     unheard_max: int = 4_096
-    """Maximum unacknowledged reports repeated in a heartbeat. Older ones are left to the next inventory."""
+    """Maximum unacknowledged reports repeated in a heartbeat. Older ones are left to the next
+    inventory.
+    """
     reads_told_max: int = 16_384
     """Maximum recently read copies reported per heartbeat. The least recently used are omitted."""
     failed_spills_max: int = 64
     """Number of failed spills remembered so that a duplicate order does not retry them."""
     host: str = ""
-    """A label of this host. New chains prefer nodes with the writer's label. Empty: derived from the kernel's boot ID."""
+    """A label of this host. New chains prefer nodes with the writer's label. Empty: derived from
+    the kernel's boot ID.
+    """
     local_moves_bytes: int = 64 << 20
     """No further move between local tiers starts while this many bytes are moving."""
     block_bytes: int = 0
@@ -132,13 +157,16 @@ class NodeConfig:
 
     @property
     def capacity(self) -> int:
-        """Slots that the directory may reserve here: the sum over the tiers, less the node's reserve (rule 11).
+        """Slots that the directory may reserve here: the sum over the tiers, less the node's
+        reserve (rule 11).
 
-        A group lives in one tier, so free space that is split between tiers may be unusable. The reserve is min(G, tier size) for
-        each tier but the largest, with G = `group_slots`. If the directory has counted a group of g <= G slots and no local move
-        runs, at least g + reserve slots are free. If the group fits no smaller tier, those have at most the reserve free, so the
-        largest has g. Moves need no reserve, because an order waits for them (`admission.py`). Only slots that the directory no
-        longer counts (deferred by guards, or quarantined) can take this space.
+        A group lives in one tier, so free space that is split between tiers may be unusable. The
+        reserve is min(G, tier size) for each tier but the largest, with G = `group_slots`. If the
+        directory has counted a group of g <= G slots and no local move runs, at least g + reserve
+        slots are free. If the group fits no smaller tier, those have at most the reserve free, so
+        the largest has g. Moves need no reserve, because an order waits for them (`admission.py`).
+        Only slots that the directory no longer counts (deferred by guards, or quarantined) can take
+        this space.
         """
         sizes = sorted(room.slots for room in self.tiers)
         return sum(sizes) - sum(min(self.group_slots, size) for size in sizes[:-1])
@@ -150,7 +178,9 @@ class Stage(IntEnum):
     FILLING = 0
     VERIFIED = 1
     SPARE = 2
-    """Whole, in a file, and not read, because a faster place is. It has no slots; it goes when its room is wanted (rule 12)."""
+    """Whole, in a file, and not read, because a faster place is. It has no slots; it goes when its
+    room is wanted (rule 12).
+    """
     RETIRING = 3
     """No new guards; released when the last one ends."""
     RELEASING = 4
@@ -159,7 +189,10 @@ class Stage(IntEnum):
 
 @define
 class Place:
-    """One instance of a copy. `slots` are counted in the allocator, also where the instance itself is a file."""
+    """One instance of a copy.
+
+    `slots` are counted in the allocator, also where the instance itself is a file.
+    """
 
     instance: Instance
     slots: Runs
@@ -168,8 +201,10 @@ class Place:
 
 @define
 class Ending:
-    """The end of a write that waits for running stores or for its verification. `blocks`: those of the `Write` that it came
-    with."""
+    """The end of a write that waits for running stores or for its verification.
+
+    `blocks`: those of the `Write` that it came with.
+    """
 
     client: Peer
     token: str
@@ -179,7 +214,11 @@ class Ending:
 
 @define
 class Copy:
-    """One holding. `store` names the remote store of a spill's target or of an object being freed, "" for local copies."""
+    """One holding.
+
+    `store` names the remote store of a spill's target or of an object being freed, "" for local
+    copies.
+    """
 
     id: CopyId
     spec: Spec
@@ -193,12 +232,18 @@ class Copy:
     stored: int = 0
     """Blocks that have been stored, as bits."""
     checksums: tuple[int, ...] = ()
-    """One per block once known; () while nothing is known. BYTES-1: they hash to `manifest` when the copy is verified."""
+    """One per block once known; () while nothing is known. BYTES-1: they hash to `manifest` when
+    the copy is verified.
+    """
     mapped: bool = False
-    """A write guard was given: blocks may be there that never came as a `Write`; verification alone tells."""
+    """A write guard was given: blocks may be there that never came as a `Write`; verification alone
+    tells.
+    """
     ending: Ending | None = None
     failed: Reason = Reason.NONE
-    """Why its job or write ended; a failed copy is never tried again and stays until Free (why 19)."""
+    """Why its job or write ended; a failed copy is never tried again and stays until Free (why
+    19).
+    """
     uncertain: bool = False
     """A late writer can't be ruled out: slots go to quarantine."""
     wanted: bool = False
@@ -209,7 +254,10 @@ class Copy:
 
 @define
 class Guard:
-    """Somebody outside who touches bytes. Ends by `Let`, by the kernel's word or by withdrawal; never by time (rule 6)."""
+    """Somebody outside who touches bytes.
+
+    Ends by `Let`, by the kernel's word or by withdrawal; never by time (rule 6).
+    """
 
     guard: int
     copy: CopyId
@@ -235,7 +283,10 @@ class Kind(IntEnum):
 
 @define
 class Work:
-    """Byte work that runs. It is itself a guard on each place that it `touches`, until its completion arrives."""
+    """Byte work that runs.
+
+    It is itself a guard on each place that it `touches`, until its completion arrives.
+    """
 
     job: int
     kind: Kind
@@ -275,7 +326,9 @@ class CopyJob:
     """Blocks of the `Read` that is out, as bits."""
     asked_bytes: int = 0
     ask_at: int = 0
-    """When to ask again; 0: nothing is awaited from the peer. If nothing is `asked`, the fetch waits for others."""
+    """When to ask again; 0: nothing is awaited from the peer. If nothing is `asked`, the fetch
+    waits for others.
+    """
     tries: int = 0
 
 
@@ -293,7 +346,9 @@ class LocalMove:
 
 @define
 class Waiting:
-    """An order that waits for local moves to free space, and the writes that have arrived for its copy."""
+    """An order that waits for local moves to free space, and the writes that have arrived for its
+    copy.
+    """
 
     order: Reserve | Fetch
     writes: tuple[Write, ...] = ()
@@ -311,7 +366,10 @@ class Unreleased:
 
 @define
 class Link:
-    """What the node knows of one shard's directory. FENCE-1: `(term, incarnation)` never falls, nor `number` within them."""
+    """What the node knows of one shard's directory.
+
+    FENCE-1: `(term, incarnation)` never falls, nor `number` within them.
+    """
 
     shard: int
     peer: Peer
@@ -327,7 +385,9 @@ class Link:
     cluster: str = ""
     """Which cluster the directory has said that it is."""
     over_lives_ms: int = 0
-    """Heard at this directory time or later, that other boot lives; 0: its lease was over when we first asked."""
+    """Heard at this directory time or later, that other boot lives; 0: its lease was over when we
+    first asked.
+    """
     heartbeat_at: int = 0
     inventory_at: int = 0
     snapshot: int = 0
@@ -335,21 +395,31 @@ class Link:
 
 @define
 class NodeState:
-    """All of it. Dicts keep the order in which things came; nothing that leaves depends on any other order (DET-1)."""
+    """All of it.
+
+    Dicts keep the order in which things came; nothing that leaves depends on any other order
+    (DET-1).
+    """
 
     links: dict[int, Link]
     slots: dict[Tier, Slots]
     warmth: dict[Tier, OrderedDict[CopyId, None]]
-    """Per tier, the copies with a VERIFIED place there, coldest first. An order and no counter: nothing grows for ever."""
+    """Per tier, the copies with a VERIFIED place there, coldest first. An order and no counter:
+    nothing grows for ever.
+    """
     spares: dict[Tier, OrderedDict[CopyId, None]]
     """Per file tier, the copies with a SPARE place there, in the order in which they go."""
     copies: dict[CopyId, Copy]
     guards: dict[int, Guard]
     grants: dict[tuple[Peer, str], int]
-    """`(client, token)` of an `Acquire` -> the live guard that it got, so that a repeated one gets no second."""
+    """`(client, token)` of an `Acquire` -> the live guard that it got, so that a repeated one gets
+    no second.
+    """
     works: dict[int, Work]
     touched: dict[tuple[CopyId, Tier], int]
-    """How many guards and running works touch a place (USE-1: `invariants.guards_are_recounted`); no entry for none."""
+    """How many guards and running works touch a place (USE-1: `invariants.guards_are_recounted`);
+    no entry for none.
+    """
     jobs: dict[CopyId, CopyJob]
     tokens: dict[str, CopyId]
     """Token of a fetch's `Read` -> its job."""
@@ -360,11 +430,15 @@ class NodeState:
     quarantine: dict[CopyId, tuple[tuple[Tier, Runs], ...]]
     failed_spills: dict[CopyId, Reason]
     short: dict[Tier, int]
-    """Slots for which a tier's medium has shown that it has no room (`core/node/tiers.py`); no entry for none."""
+    """Slots for which a tier's medium has shown that it has no room (`core/node/tiering.py`); no
+    entry for none.
+    """
     unreadable: dict[CopyId | Tier, int]
     """Copies and tiers of which no read has succeeded since then, though some were tried."""
     uncompared: dict[CopyId, bool]
-    """Copies that are read back one by one. False: of before the start, and not if somebody else has read them since."""
+    """Copies that are read back one by one. False: of before the start, and not if somebody else
+    has read them since.
+    """
     unheard: dict[CopyId, Lasting]
     """The last fact about each copy that no directory has confirmed: each heartbeat repeats it."""
     reads: dict[CopyId, int]
@@ -373,7 +447,9 @@ class NodeState:
     """For byte work, guards and fetch tokens."""
     move_again_at: int = 0
     unwritten: list[CopyId] | None = None
-    """Once the node is asked to end: copies that are in memory alone and may still be written to a file, the hottest last."""
+    """Once the node is asked to end: copies that are in memory alone and may still be written to a
+    file, the hottest last.
+    """
     read_back_at: int = 0
     scrub_at: int = 0
     started: bool = False
@@ -390,15 +466,39 @@ class NodeState:
     def copy(self) -> NodeState:
         """An independent state: dicts are copied, records are shared because nobody changes one."""
         return NodeState(
-            dict(self.links), dict(self.slots), {tier: order.copy() for tier, order in self.warmth.items()},
+            dict(self.links),
+            dict(self.slots),
+            {tier: order.copy() for tier, order in self.warmth.items()},
             {tier: order.copy() for tier, order in self.spares.items()},
-            dict(self.copies), dict(self.guards), dict(self.grants), dict(self.works), dict(self.touched), dict(self.jobs),
-            dict(self.tokens), dict(self.moves), dict(self.pressed), dict(self.unreleased), dict(self.quarantine),
-            dict(self.failed_spills), dict(self.short), dict(self.unreadable), dict(self.uncompared), dict(self.unheard),
-            dict(self.reads), self.next_number, self.move_again_at, None if self.unwritten is None else list(self.unwritten),
-            self.read_back_at, self.scrub_at, self.started, self.fenced, dict(self.waiting), dict(self.promotions),
-            self.withdrawn, dict(self.shared_reads),
-        )  # fmt: skip
+            dict(self.copies),
+            dict(self.guards),
+            dict(self.grants),
+            dict(self.works),
+            dict(self.touched),
+            dict(self.jobs),
+            dict(self.tokens),
+            dict(self.moves),
+            dict(self.pressed),
+            dict(self.unreleased),
+            dict(self.quarantine),
+            dict(self.failed_spills),
+            dict(self.short),
+            dict(self.unreadable),
+            dict(self.uncompared),
+            dict(self.unheard),
+            dict(self.reads),
+            self.next_number,
+            self.move_again_at,
+            None if self.unwritten is None else list(self.unwritten),
+            self.read_back_at,
+            self.scrub_at,
+            self.started,
+            self.fenced,
+            dict(self.waiting),
+            dict(self.promotions),
+            self.withdrawn,
+            dict(self.shared_reads),
+        )
 
 
 NO_SPEC = Spec(GroupId(b""), Key("", "", "", Layout(), "", 0), ())
@@ -412,10 +512,24 @@ def new_state(config: NodeConfig) -> NodeState:
         slots={room.tier: new_slots(room.slots) for room in config.tiers},
         warmth={room.tier: OrderedDict() for room in config.tiers},
         spares={room.tier: OrderedDict() for room in config.tiers if not room.slab},
-        copies={}, guards={}, grants={}, works={}, touched={}, jobs={}, tokens={}, moves={},
+        copies={},
+        guards={},
+        grants={},
+        works={},
+        touched={},
+        jobs={},
+        tokens={},
+        moves={},
         pressed={room.tier: False for room in config.tiers},
-        unreleased={}, quarantine={}, failed_spills={}, short={}, unreadable={}, uncompared={}, unheard={}, reads={},
-    )  # fmt: skip
+        unreleased={},
+        quarantine={},
+        failed_spills={},
+        short={},
+        unreadable={},
+        uncompared={},
+        unheard={},
+        reads={},
+    )
 
 
 def fills(state: NodeState) -> tuple[TierFill, ...]:

@@ -3,8 +3,9 @@
     python examples/vllm_shared_cache                                           on a CPU, with a small model
     python examples/vllm_shared_cache --device cuda --model meta-llama/Llama-3.1-8B-Instruct
 
-Starts a cluster and two `vllm serve`, sends both the same prompts, and prints the time to first token and the number of cached
-tokens. Needs vLLM and `pip install 'PATH/TO/CLONE[server]'` in one environment (docs/engines/vllm.md).
+Starts a cluster and two `vllm serve`, sends both the same prompts, and prints the time to first
+token and the number of cached tokens. Needs vLLM and `pip install 'PATH/TO/CLONE[server]'` in one
+environment (docs/engines/vllm.md).
 """
 
 from __future__ import annotations
@@ -39,9 +40,11 @@ SMALL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 def transfer_config(endpoint: str) -> dict[str, Any]:
     """The value of `--kv-transfer-config`."""
     return {
-        "kv_connector": "PinfoldConnector", "kv_connector_module_path": "pinfold.engines.vllm", "kv_role": "kv_both",
+        "kv_connector": "PinfoldConnector",
+        "kv_connector_module_path": "pinfold.engines.vllm",
+        "kv_role": "kv_both",
         "kv_connector_extra_config": {"endpoint": endpoint},
-    }  # fmt: skip
+    }
 
 
 class Engine:
@@ -54,11 +57,17 @@ class Engine:
     def ask(self, prompt: str, tokens: int = 1) -> tuple[float, int, str]:
         """Seconds to the first token; tokens of the prompt that came out of a cache; the answer."""
         told = {
-            "prompt": prompt, "max_tokens": tokens, "temperature": 0, "stream": True, "stream_options": {"include_usage": True},
-        }  # fmt: skip
+            "prompt": prompt,
+            "max_tokens": tokens,
+            "temperature": 0,
+            "stream": True,
+            "stream_options": {"include_usage": True},
+        }
         with closing(HTTPConnection("127.0.0.1", self.port, timeout=START_S)) as connection:
             begun = time.perf_counter()
-            connection.request("POST", "/v1/completions", json.dumps(told), {"Content-Type": "application/json"})
+            connection.request(
+                "POST", "/v1/completions", json.dumps(told), {"Content-Type": "application/json"}
+            )
             answer = connection.getresponse()
             if answer.status != 200:
                 raise SystemExit(f"{self.name}: {answer.read().decode()}")
@@ -69,7 +78,9 @@ class Engine:
                 first = first or time.perf_counter() - begun
                 said = json.loads(line[6:])
                 text += "".join(choice["text"] for choice in said["choices"])
-                cached = ((said.get("usage") or {}).get("prompt_tokens_details") or {}).get("cached_tokens") or cached
+                cached = ((said.get("usage") or {}).get("prompt_tokens_details") or {}).get(
+                    "cached_tokens"
+                ) or cached
         return first, cached, text
 
     def answers(self) -> bool:
@@ -82,36 +93,57 @@ class Engine:
 
 
 @contextmanager
-def serving(name: str, model: str, config: dict[str, Any], device: str, gpu: int, folder: Path) -> Iterator[Engine]:
+def serving(
+    name: str, model: str, config: dict[str, Any], device: str, gpu: int, folder: Path
+) -> Iterator[Engine]:
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     config = config | {"engine_id": os.urandom(16).hex()}
     command = [
-        str(Path(sys.executable).with_name("vllm")), "serve", model, "--host", "127.0.0.1", "--port", str(port),
-        "--max-model-len", "2048", "--enable-prompt-tokens-details", "--kv-transfer-config", json.dumps(config),
+        str(Path(sys.executable).with_name("vllm")),
+        "serve",
+        model,
+        "--host",
+        "127.0.0.1",
+        "--port",
+        str(port),
+        "--max-model-len",
+        "2048",
+        "--enable-prompt-tokens-details",
+        "--kv-transfer-config",
+        json.dumps(config),
         *(ON_A_CPU if device == "cpu" else []),
-    ]  # fmt: skip
+    ]
     environment = os.environ | LOCAL_ONLY
     environment |= ROOM_ON_A_CPU if device == "cpu" else {"CUDA_VISIBLE_DEVICES": str(gpu)}
     log = folder / f"{name}.log"
-    with log.open("wb") as output, subprocess.Popen(command, env=environment, stdout=output, stderr=output) as process:
+    with (
+        log.open("wb") as output,
+        subprocess.Popen(command, env=environment, stdout=output, stderr=output) as process,
+    ):
         try:
             engine, until = Engine(name, port), time.monotonic() + START_S
             while not engine.answers():
                 if process.poll() is not None or time.monotonic() > until:
-                    raise SystemExit(f"{name} did not start:\n" + "\n".join(log.read_text().splitlines()[-20:]))
+                    raise SystemExit(
+                        f"{name} did not start:\n" + "\n".join(log.read_text().splitlines()[-20:])
+                    )
                 time.sleep(0.5)
             yield engine
         finally:
             process.terminate()
             process.wait()
-            for pool in Path("/dev/shm").glob(f"vllm_offload_{config['engine_id']}*"):  # vLLM can exit without removing it
+            # vLLM can exit without removing it.
+            for pool in Path("/dev/shm").glob(f"vllm_offload_{config['engine_id']}*"):
                 pool.unlink(missing_ok=True)
 
 
 def text_of(number: int, words: int) -> str:
     """A text that nobody has read before."""
-    return " ".join(f"Item {number}.{at} costs {(at * 7919 + number * 104729) % 997} coins." for at in range(words // 6))
+    return " ".join(
+        f"Item {number}.{at} costs {(at * 7919 + number * 104729) % 997} coins."
+        for at in range(words // 6)
+    )
 
 
 def stored(cache: pinfold.Connection) -> int:
@@ -127,7 +159,9 @@ def stored(cache: pinfold.Connection) -> int:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--model", default=SMALL)
     parser.add_argument("--device", choices=("cpu", "cuda"), default="cpu")
     parser.add_argument("--rounds", type=int, default=3)
@@ -140,7 +174,9 @@ def main() -> None:
     found: dict[str, list[tuple[float, int]]] = {"computed": [], "its own cache": [], "pinfold": []}
     with ExitStack() as stack:
         folder = Path(stack.enter_context(TemporaryDirectory(prefix="pinfold-")))
-        cluster = stack.enter_context(LocalCluster(ClusterOptions(("n1", "n2"), folder / "cluster")))
+        cluster = stack.enter_context(
+            LocalCluster(ClusterOptions(("n1", "n2"), folder / "cluster"))
+        )
         cache = stack.enter_context(pinfold.connect(cluster.endpoint))
         say(f"pinfold is at {cluster.endpoint}; two engines start")
         config = transfer_config(cluster.endpoint)
@@ -158,7 +194,10 @@ def main() -> None:
             found["pinfold"].append(other.ask(text)[:2])
         same = one.ask(text, 16)[2] == other.ask(text, 16)[2]
     table = {
-        name: {"first_token_s": median(s for s, _ in times), "cached_tokens": median(c for _, c in times)}
+        name: {
+            "first_token_s": median(s for s, _ in times),
+            "cached_tokens": median(c for _, c in times),
+        }
         for name, times in found.items()
     }
     if told.json:

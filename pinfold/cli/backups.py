@@ -1,4 +1,7 @@
-"""`pinfold backup`: a copy of a directory's metadata, while it runs. `pinfold restore`: go on from it, or without any."""
+"""`pinfold backup`: a copy of a directory's metadata, while it runs.
+
+`pinfold restore`: go on from it, or without any.
+"""
 
 from __future__ import annotations
 
@@ -14,29 +17,42 @@ from typing import TYPE_CHECKING
 
 import click
 
-from ..settings import Settings, etcd
-from ..settings.files import copy_owner
-from ..settings.sources import ConfigError
-from .shared import ETCD, Given, pass_given, sets, shared
+from pinfold.cli.common import ETCD, Given, pass_given, sets, shared
+from pinfold.settings import Settings, etcd
+from pinfold.settings.files import copy_owner
+from pinfold.settings.sources import ConfigError
 
 if TYPE_CHECKING:
-    from ..backends.metadata.etcd_client import Etcd
-    from ..backends.metadata.lmdb import LmdbStore
+    from pinfold.backends.metadata.etcd_client import Etcd
+    from pinfold.backends.metadata.lmdb import LmdbStore
 
 MARGIN_S = 86_400
 """`--after` skips as many revisions as a directory can issue in this time."""
 
 
-def open_store(settings: Settings, folder: Path, *, copied: bool = False, cluster: str = "") -> LmdbStore:
-    """The shard's store in `folder`: to read it, or, as a copy, to go on from it. `cluster`: a new one, for the nodes of that."""
-    from ..backends.metadata.lmdb import LmdbStore
-    from ..core.directory.state import FORMAT, RECORD_TYPES
+def open_store(
+    settings: Settings, folder: Path, *, copied: bool = False, cluster: str = ""
+) -> LmdbStore:
+    """The shard's store in `folder`: to read it, or, as a copy, to go on from it.
+
+    `cluster`: a new one, for the nodes of that.
+    """
+    from pinfold.backends.metadata.lmdb import LmdbStore
+    from pinfold.core.directory.state import FORMAT, RECORD_TYPES
 
     own = settings.directory
     return LmdbStore(
-        folder, RECORD_TYPES, owner=f"directory/{own.shard}", shard=own.shard, create=bool(cluster), readonly=not copied,
-        copied=copied, store_id=cluster, map_bytes_max=own.store_max_bytes, versions=FORMAT,
-    )  # fmt: skip
+        folder,
+        RECORD_TYPES,
+        owner=f"directory/{own.shard}",
+        shard=own.shard,
+        create=bool(cluster),
+        readonly=not copied,
+        copied=copied,
+        store_id=cluster,
+        map_bytes_max=own.store_max_bytes,
+        versions=FORMAT,
+    )
 
 
 @click.command()
@@ -59,17 +75,31 @@ def backup(given: Given, target: Path) -> None:
             store.backup(target)
     with open_store(settings, target) as copy:
         groups = len(copy.load()["groups"])
-    given.data({"backup": str(target), "groups": groups}, lambda: [f"backed up the records of {groups} groups to {target}"])
+    given.data(
+        {"backup": str(target), "groups": groups},
+        lambda: [f"backed up the records of {groups} groups to {target}"],
+    )
 
 
 @click.command()
 @click.argument("source", metavar="[BACKUP]", required=False, type=click.Path(path_type=Path))
-@click.option("--from-nodes", is_flag=True, help="Rebuild the metadata from nodes and shared stores, without a backup.")
-@click.option("--free-newer", is_flag=True, help="Delete data on nodes and shared stores that is not in the backup.")
 @click.option(
-    "--after", type=click.IntRange(0, 2**51 - 2**41), default=0, metavar="REVISION",
+    "--from-nodes",
+    is_flag=True,
+    help="Rebuild the metadata from nodes and shared stores, without a backup.",
+)
+@click.option(
+    "--free-newer",
+    is_flag=True,
+    help="Delete data on nodes and shared stores that is not in the backup.",
+)
+@click.option(
+    "--after",
+    type=click.IntRange(0, 2**51 - 2**41),
+    default=0,
+    metavar="REVISION",
     help="After a directory ran with its clock in the future: continue well above this revision.",
-)  # fmt: skip
+)
 @sets(
     "directory.cluster",
     "--cluster",
@@ -80,37 +110,56 @@ def backup(given: Given, target: Path) -> None:
 @ETCD
 @shared
 @pass_given
-def restore(given: Given, source: Path | None, from_nodes: bool, free_newer: bool, after: int) -> None:
+def restore(
+    given: Given, source: Path | None, from_nodes: bool, free_newer: bool, after: int
+) -> None:
     """Restore or rebuild the directory's metadata.
 
-    Restores from BACKUP, from a copy that is already in the metadata folder, or with --from-nodes from no metadata at all. Stop
-    the directory first. The previous metadata is kept, and its path printed. All sessions end and nodes register again. Groups
-    that nodes and shared stores report are recovered, including those written after the backup. With --etcd, the store in
-    etcd is restored, and every directory must be stopped.
+    Restores from BACKUP, from a copy that is already in the metadata folder, or with --from-nodes
+    from no metadata at all. Stop the directory first. The previous metadata is kept, and its path
+    printed. All sessions end and nodes register again. Groups that nodes and shared stores report
+    are recovered, including those written after the backup. With --etcd, the store in etcd is
+    restored, and every directory must be stopped.
     """
-    from ..backends.base import StoreBusy, StoreError
-    from ..backends.metadata.lmdb_place import is_locked
-    from ..core.directory import Directory, restoring
-    from ..core.driver import Outcome
+    from pinfold.backends.base import StoreBusy, StoreError
+    from pinfold.backends.metadata.lmdb_folder import is_locked
+    from pinfold.core.directory import Directory
+    from pinfold.core.directory.recovery import restoration
+    from pinfold.core.driver import Outcome
 
     settings = given.config.settings
     data = settings.directory.data
     if from_nodes and (source or free_newer):
         raise click.UsageError("--from-nodes cannot be combined with BACKUP or --free-newer")
     if not from_nodes:
-        _keeps_records(settings, "a backup cannot be restored. If the metadata folder is lost, pass --from-nodes")
+        _keeps_records(
+            settings,
+            "a backup cannot be restored. If the metadata folder is lost, pass --from-nodes",
+        )
     if data.is_dir() and is_locked(data):
         raise StoreBusy(f"a directory has the store in {data} open; stop it first")
     cluster = (settings.directory.cluster or _marked(settings)) if from_nodes else ""
     remote = _idle_etcd(settings) if settings.etcd.endpoints else None
     kept = remote and _keep_etcd(settings, remote, required=not (source or from_nodes))
     backed_up = None if from_nodes else source or kept or data
-    with _staging(settings, backed_up) as fresh, open_store(settings, fresh, copied=True, cluster=cluster) as store:
+    with (
+        _staging(settings, backed_up) as fresh,
+        open_store(settings, fresh, copied=True, cluster=cluster) as store,
+    ):
         own = settings.directory
-        state = Directory.blank(cluster, own.shard, own.shards) if from_nodes else Directory.load(store.load())
-        beyond = max(restoring.floor_at(time.time_ns()), after and after + restoring.beyond(MARGIN_S))
+        state = (
+            Directory.blank(cluster, own.shard, own.shards)
+            if from_nodes
+            else Directory.load(store.load())
+        )
+        beyond = max(
+            restoration.floor_at(time.time_ns()), after and after + restoration.beyond(MARGIN_S)
+        )
         if beyond <= (last := max(state.meta.revision, store.term)):
-            raise StoreError(f"this host's clock is behind the metadata or out of range: correct it, or pass --after {last}")
+            raise StoreError(
+                "this host's clock is behind the metadata or out of range: correct it, or pass "
+                f"--after {last}"
+            )
         machine = Directory(settings.directory_config(), state)
         sessions = len(state.sessions)
         writes = machine.restore(0, beyond, cluster=cluster, adopt=not free_newer).persist
@@ -124,18 +173,35 @@ def restore(given: Given, source: Path | None, from_nodes: bool, free_newer: boo
             kept = _install(fresh, data)
     where = remote.name if remote else str(data)
     groups = len(machine.state.groups)
-    document = {"data": where, "groups": groups, "sessions_ended": sessions, "kept": str(kept) if kept else ""}
+    document = {
+        "data": where,
+        "groups": groups,
+        "sessions_ended": sessions,
+        "kept": str(kept) if kept else "",
+    }
     lines = [f"{where} is restored; {sessions} sessions have ended"]
     if free_newer:
-        lines += [f"{groups} groups restored; all other data on nodes and shared stores will be deleted"]
+        lines += [
+            f"{groups} groups restored; all other data on nodes and shared stores will be deleted"
+        ]
     else:
-        lines += [f"{groups} groups restored in shared stores; others will be recovered as nodes and stores report them"]
+        lines += [
+            (
+                f"{groups} groups restored in shared stores; others will be recovered as nodes "
+                "and stores report them"
+            )
+        ]
     lines += [f"the previous metadata is in {kept}"] if kept else []
     given.data(document, lambda: lines)
 
 
 @click.command("move-metadata")
-@click.option("--to", required=True, type=click.Choice(["etcd", "lmdb"], case_sensitive=False), help="The destination.")
+@click.option(
+    "--to",
+    required=True,
+    type=click.Choice(["etcd", "lmdb"], case_sensitive=False),
+    help="The destination.",
+)
 @sets("directory.data", "--data", metavar="FOLDER")
 @ETCD
 @shared
@@ -143,20 +209,30 @@ def restore(given: Given, source: Path | None, from_nodes: bool, free_newer: boo
 def move_metadata(given: Given, to: str) -> None:
     """Move the metadata between LMDB and etcd.
 
-    Stop all directories first. Nodes and clients can keep running, and sessions and pins are kept. The source remains as a backup
-    on which no directory starts. A destination that holds a usable store is refused.
+    Stop all directories first. Nodes and clients can keep running, and sessions and pins are kept.
+    The source remains as a backup on which no directory starts. A destination that holds a usable
+    store is refused.
     """
-    from ..backends.base import StoreCopied, StoreDamaged, StoreForeign, StoreMissing
+    from pinfold.backends.base import StoreCopied, StoreDamaged, StoreForeign, StoreMissing
 
     settings = given.config.settings
     data, remote = settings.directory.data, _idle_etcd(settings)
-    occupied = f"the destination already holds a metadata store; use another {'etcd.prefix' if to == 'etcd' else 'folder'}"
+    occupied = (
+        "the destination already holds a metadata store; use another "
+        f"{'etcd.prefix' if to == 'etcd' else 'folder'}"
+    )
     if to == "etcd":
-        with suppress(StoreMissing, StoreCopied, StoreDamaged), etcd.open_store(settings, remote, create=False):
+        with (
+            suppress(StoreMissing, StoreCopied, StoreDamaged),
+            etcd.open_store(settings, remote, create=False),
+        ):
             raise StoreForeign(occupied)
         with open_store(settings, data) as source:
             if source.is_copy:
-                raise StoreCopied(f"the store in {data} is a copy and may be out of date; run `pinfold restore {data}` instead")
+                raise StoreCopied(
+                    f"the store in {data} is a copy and may be out of date; run `pinfold restore "
+                    f"{data}` instead"
+                )
         with _staging(settings, data) as fresh:
             _keep_etcd(settings, remote)
             with open_store(settings, fresh) as copy:
@@ -166,7 +242,10 @@ def move_metadata(given: Given, to: str) -> None:
         with suppress(StoreMissing), open_store(settings, data) as found:
             if not found.is_copy:
                 raise StoreForeign(occupied)
-        with etcd.open_store(settings, remote, create=False) as store, _staging(settings, None) as fresh:
+        with (
+            etcd.open_store(settings, remote, create=False) as store,
+            _staging(settings, None) as fresh,
+        ):
             store.fence(store.term + 1)  # a stalled leader may wake up
             _download(settings, remote, fresh)
             open_store(settings, fresh, copied=True).close()
@@ -177,19 +256,21 @@ def move_metadata(given: Given, to: str) -> None:
 
 
 def _idle_etcd(settings: Settings) -> Etcd:
-    from ..backends.base import StoreBusy
-    from ..backends.metadata.election import is_in_use
+    from pinfold.backends.base import StoreBusy
+    from pinfold.backends.metadata.election import is_in_use
 
     remote = etcd.connect(settings)
     if is_in_use(remote, settings.etcd.lease_ms / 1_000):
-        raise StoreBusy(f"a directory is using the store {remote.name}; stop the leader and all standbys first")
+        raise StoreBusy(
+            f"a directory is using the store {remote.name}; stop the leader and all standbys first"
+        )
     return remote
 
 
 def _download(settings: Settings, remote: Etcd, target: Path) -> None:
     """Save a snapshot of the store in etcd as an LMDB backup."""
-    from ..backends.base import StoreError
-    from ..core.driver import Outcome
+    from pinfold.backends.base import StoreError
+    from pinfold.core.driver import Outcome
 
     with (
         etcd.open_store(settings, remote, create=False, copied=True) as source,
@@ -205,18 +286,22 @@ def _download(settings: Settings, remote: Etcd, target: Path) -> None:
 
 
 def _upload(remote: Etcd, source: LmdbStore) -> None:
-    from ..backends.metadata.etcd import replace
-    from ..backends.metadata.records import RecordCodec
-    from ..core.directory.state import FORMAT, RECORD_TYPES
+    from pinfold.backends.metadata.etcd import replace
+    from pinfold.backends.metadata.records import RecordCodec
+    from pinfold.core.directory.state import FORMAT, RECORD_TYPES
 
     replace(remote, source, RecordCodec(RECORD_TYPES, versions=FORMAT))
 
 
 def _keep_etcd(settings: Settings, remote: Etcd, *, required: bool = False) -> Path | None:
     """Back up the store in etcd before it is replaced. Returns None if there is no readable one."""
-    from ..backends.base import StoreDamaged, StoreMissing, StoreVersion
+    from pinfold.backends.base import StoreDamaged, StoreMissing, StoreVersion
 
-    kept = next(path for number in count(1) if not (path := settings.directory.data / f"before-etcd-{number}").exists())
+    kept = next(
+        path
+        for number in count(1)
+        if not (path := settings.directory.data / f"before-etcd-{number}").exists()
+    )
     with suppress(*() if required else (StoreMissing, StoreDamaged, StoreVersion)):
         _download(settings, remote, kept)
         return kept
@@ -226,12 +311,17 @@ def _keep_etcd(settings: Settings, remote: Etcd, *, required: bool = False) -> P
 def _keeps_records(settings: Settings, else_what: str) -> None:
     """Raises ConfigError if the directory has its records in memory alone."""
     if settings.directory.store == "memory":
-        raise ConfigError(f"directory.store is memory, so each start rebuilds the metadata from nodes and stores: {else_what}")
+        raise ConfigError(
+            "directory.store is memory, so each start rebuilds the metadata from nodes and "
+            f"stores: {else_what}"
+        )
 
 
 def _of_another_version(settings: Settings) -> list[str]:
-    """The cluster of the metadata that are there, if they are another pinfold's: what can't be read is surely no new cluster."""
-    from ..backends.base import StoreError, StoreVersion
+    """The cluster of the metadata that are there, if they are another pinfold's: what can't be read
+    is surely no new cluster.
+    """
+    from pinfold.backends.base import StoreError, StoreVersion
 
     with suppress(StoreError), open_store(settings, settings.directory.data) as store:
         try:
@@ -242,9 +332,12 @@ def _of_another_version(settings: Settings) -> list[str]:
 
 
 def _marked(settings: Settings) -> str:
-    """The cluster whose mark the folders bear that the settings name. Raises ConfigError if there is none, or more than one."""
-    from ..backends.tiers.files import MARK_NAME
-    from ..settings.stores import open_shared
+    """The cluster whose mark the folders bear that the settings name.
+
+    Raises ConfigError if there is none, or more than one.
+    """
+    from pinfold.backends.tiers.files import MARK_NAME
+    from pinfold.settings.stores import open_shared
 
     folders = [settings.node.data / "ssd", *(store.path for store in settings.stores.values())]
     marks = [folder / MARK_NAME for folder in folders if isinstance(folder, Path)]
@@ -254,15 +347,23 @@ def _marked(settings: Settings) -> str:
     found = found or _of_another_version(settings)
     if len(found) == 1:
         return found[0]
-    what = f"the markers name clusters {', '.join(found)}" if found else "no folder or bucket has an ownership marker"
-    raise ConfigError(f"unknown cluster ID: {what}. Pass --cluster ID, the first word of the file DATA/ssd/mark on a node")
+    what = (
+        f"the markers name clusters {', '.join(found)}"
+        if found
+        else "no folder or bucket has an ownership marker"
+    )
+    raise ConfigError(
+        f"unknown cluster ID: {what}. Pass --cluster ID, the first word of the file DATA/ssd/mark "
+        "on a node"
+    )
 
 
 @contextmanager
 def _staging(settings: Settings, source: Path | None) -> Iterator[Path]:
-    """Lock the metadata folder and yield a path in it for the new store, which starts as a copy of `source`. The folder itself
-    never moves, because it may be a mount point or a symlink."""
-    from ..backends.metadata.lmdb_place import LOCK_NAME, lock, prepare
+    """Lock the metadata folder and yield a path in it for the new store, which starts as a copy of
+    `source`. The folder itself never moves, because it may be a mount point or a symlink.
+    """
+    from pinfold.backends.metadata.lmdb_folder import LOCK_NAME, lock, prepare
 
     data = Path(os.path.realpath(settings.directory.data))
     is_new, staging = not data.exists(), data / ".restoring"
@@ -272,7 +373,8 @@ def _staging(settings: Settings, source: Path | None) -> Iterator[Path]:
         if is_new:
             with suppress(PermissionError):
                 copy_owner(data.parent, data)
-        if source is not None:  # before locking: the reader of a locked store skips the check of its pages
+        # Before locking: the reader of a locked store skips the check of its pages.
+        if source is not None:
             with open_store(settings, source) as found:
                 found.backup(staging / "store")
         held = lock(data)
@@ -286,16 +388,29 @@ def _staging(settings: Settings, source: Path | None) -> Iterator[Path]:
 
 
 def _install(fresh: Path, data: Path) -> Path | None:
-    """Replace the data file atomically and keep its owner. Returns the folder that now has the previous file."""
-    from ..backends.metadata.lmdb_place import CLOSED_NAME, DATA_NAME, READERS_NAME, sync_folder
+    """Replace the data file atomically and keep its owner.
+
+    Returns the folder that now has the previous file.
+    """
+    from pinfold.backends.metadata.lmdb_folder import (
+        CLOSED_NAME,
+        DATA_NAME,
+        READERS_NAME,
+        sync_folder,
+    )
 
     old, kept = data / DATA_NAME, None
     with suppress(PermissionError):
         copy_owner(old if old.exists() else data, fresh / DATA_NAME)
     if old.exists():
         beside = data.absolute()
-        for prefix in (f"{beside}.", f"{beside}/"):  # inside, if the parent is read-only or on another file system
-            kept = next(path for number in count(1) if not (path := Path(f"{prefix}before-{number}")).exists())
+        # Inside, if the parent is read-only or on another file system.
+        for prefix in (f"{beside}.", f"{beside}/"):
+            kept = next(
+                path
+                for number in count(1)
+                if not (path := Path(f"{prefix}before-{number}")).exists()
+            )
             try:
                 kept.mkdir()
                 os.link(old, kept / DATA_NAME)

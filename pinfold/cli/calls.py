@@ -12,19 +12,19 @@ from collections.abc import Iterable, Iterator
 from types import FrameType, TracebackType
 from typing import Any, Final, Self
 
-from ..client import open_loop, zmq_wire
-from ..client.cells.loop import CellLoop
-from ..client.cells.routing import LOG
-from ..client.loop import CallFailed
-from ..core.client import Client, calls
-from ..core.errors import Refusal
-from ..core.evolve import evolve
-from ..core.ids import Peer
-from ..loops.client import Answer
-from ..settings.keys import client_key
-from ..settings.sources import ConfigError
-from ..transport.keys import identity_of
-from .shared import Given
+from pinfold.cli.common import Given
+from pinfold.client import open_loop, zmq_wire
+from pinfold.client.cells.loop import CellLoop
+from pinfold.client.cells.routing import LOG
+from pinfold.client.loop import CallFailed
+from pinfold.core.client import Client, calls
+from pinfold.core.errors import Refusal
+from pinfold.core.evolve import evolve
+from pinfold.core.ids import Peer
+from pinfold.loops.client import Answer
+from pinfold.settings.keys import client_key
+from pinfold.settings.sources import ConfigError
+from pinfold.transport.keys import identity_of
 
 AT_ONCE: Final = 8
 """Groups that a command reads or writes at once; their bytes are in memory."""
@@ -36,8 +36,11 @@ NAMED_LEASE_MS: Final = 600_000
 
 
 class Caller:
-    """See the module. `session`: the name of a session to join or open, which outlives this command. Without a name the command
-    has a session of its own, which ends with it."""
+    """See the module.
+
+    `session`: the name of a session to join or open, which outlives this command. Without a name
+    the command has a session of its own, which ends with it.
+    """
 
     def __init__(self, given: Given, *, session: str = "", lease_ms: int = 0) -> None:
         token = os.urandom(8).hex()
@@ -49,12 +52,15 @@ class Caller:
         identity = Peer(identity_of(token, key))
         self.config = given.config.settings.client_config(identity, token, **changes)
         own = given.config.settings.client
-        if given.config.origins["client.cell_wait"] == "default":  # a command prefers a complete result to a fast one
+        # A command prefers a complete result to a fast one.
+        if given.config.origins["client.cell_wait"] == "default":
             own = evolve(own, cell_wait_ms=min(CELL_WAIT_MS, self.config.timeout_ms))
         if given.as_json and not LOG.handlers:  # stderr carries only JSON then
             LOG.addHandler(logging.NullHandler())
         try:
-            self._loop = open_loop(self.config, own, lambda name: zmq_wire(name, key, own.links_max))
+            self._loop = open_loop(
+                self.config, own, lambda name: zmq_wire(name, key, own.links_max)
+            )
         except ValueError as error:
             raise ConfigError(str(error)) from None
         self.collect = self._loop.collect
@@ -65,8 +71,16 @@ class Caller:
             self._before = signal.signal(signal.SIGTERM, _interrupt)
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        """End our own session; in a named one, send the releases that are still due. The lease does the rest."""
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        """End our own session; in a named one, send the releases that are still due.
+
+        The lease does the rest.
+        """
         try:
             self._loop.close(end_session=not self.config.session_name, timeout_ms=CLOSE_MS)
         finally:
@@ -80,14 +94,23 @@ class Caller:
 
     @property
     def silent_cells(self) -> list[str]:
-        return [name for name, cell in self._loop.router.cells.items() if cell.silent] if isinstance(self._loop, CellLoop) else []
+        return (
+            [name for name, cell in self._loop.router.cells.items() if cell.silent]
+            if isinstance(self._loop, CellLoop)
+            else []
+        )
 
     def call(self, op: calls.Op, timeout_ms: int = 0) -> Any:
-        """The `value` of the `Done`. `timeout_ms` 0: the configured one. Raises CallFailed, ConnectionEnded."""
+        """The `value` of the `Done`.
+
+        `timeout_ms` 0: the configured one. Raises CallFailed, ConnectionEnded.
+        """
         return self._loop.wait(self._loop.submit(op, timeout_ms), timeout_ms).value
 
     def each(self, ops: Iterable[calls.Op]) -> Iterator[Any]:
-        """The `value` of each operation, in order. While one is waited for, the next are under way."""
+        """The `value` of each operation, in order. While one is waited for, the next are under
+        way.
+        """
         waiting: deque[Answer] = deque()
         try:
             for op in ops:
@@ -101,7 +124,10 @@ class Caller:
                 self._loop.abandon(answer)
 
     def all(self, ops: Iterable[calls.Op], timeout_ms: int) -> list[Any]:
-        """The `value` of each operation, or the CallFailed that it ended in. All are under way at once."""
+        """The `value` of each operation, or the CallFailed that it ended in.
+
+        All are under way at once.
+        """
         found: list[Any] = []
         for answer in [self._loop.submit(op, timeout_ms) for op in ops]:
             try:

@@ -1,4 +1,6 @@
-"""`put`, `get`: bytes into groups and out of them. `stat`, `ls`, `locate`: what there is and where."""
+"""`put`, `get`: bytes into groups and out of them. `stat`, `ls`, `locate`: what there is and
+where.
+"""
 
 from __future__ import annotations
 
@@ -12,18 +14,28 @@ from typing import Any, BinaryIO
 
 import click
 
-from ..backends.checksums import NAMES, checksum, checksums
-from ..backends.tier import TierRefused
-from ..client.calls import verified
-from ..core import answers, commands
-from ..core.client import calls
-from ..core.commands import Spec
-from ..core.ids import COPIES_MAX, GroupId, Key, Layout, MovePolicy, NodeName, State, Tier, group_id
-from ..settings.units import about_size
-from .calls import Caller, refused
-from .shared import DURATION, GROUP, SIZE, Given, pass_given, plain, shared
+from pinfold.backends.checksums import NAMES, checksum, checksums
+from pinfold.backends.tier import TierRefused
+from pinfold.cli.calls import Caller, refused
+from pinfold.cli.common import DURATION, GROUP, SIZE, Given, pass_given, plain, shared
+from pinfold.client.calls import verified
+from pinfold.core import answers, commands
+from pinfold.core.client import calls
+from pinfold.core.commands import Spec
+from pinfold.core.ids import (
+    COPIES_MAX,
+    GroupId,
+    Key,
+    Layout,
+    MovePolicy,
+    NodeName,
+    State,
+    Tier,
+    group_id,
+)
+from pinfold.settings.units import about_size
 
-# ---- put -----------------------------------------------------------------------------------------------------
+# ---- put
 
 
 def _range(context: click.Context, parameter: click.Parameter, text: str) -> tuple[int, int]:
@@ -41,21 +53,61 @@ RANGE = {"default": "0:0", "callback": _range, "metavar": "FIRST:LAST", "show_de
 @click.option("--tenant", default="default", show_default=True, help="Tenant that owns the data.")
 @click.option("--model", default="bytes", show_default=True, help="Model that produced the data.")
 @click.option("--model-revision", default="0", show_default=True, help="Model revision.")
-@click.option("--prefix", default="", help="Hash of the whole prefix.  [default: a hash of the input so far]")
+@click.option(
+    "--prefix", default="", help="Hash of the whole prefix.  [default: a hash of the input so far]"
+)
 @click.option("--layers", help="Layer range.", **RANGE)  # type: ignore[arg-type]
 @click.option("--heads", help="Head range.", **RANGE)  # type: ignore[arg-type]
 @click.option("--tokens", help="Token range.", **RANGE)  # type: ignore[arg-type]
 @click.option("--dtype", default="uint8", show_default=True, help="Element type of the data.")
-@click.option("--checksum", default="xxh3", show_default=True, type=click.Choice(NAMES), help="Block checksum algorithm.")
-@click.option("--block-bytes", type=SIZE, help="Size of a block; the last may be smaller.  [default: blocks.bytes]")
-@click.option("--group-blocks", default=8, show_default=True, type=click.IntRange(1, 4096), help="Blocks per group.")
+@click.option(
+    "--checksum",
+    default="xxh3",
+    show_default=True,
+    type=click.Choice(NAMES),
+    help="Block checksum algorithm.",
+)
+@click.option(
+    "--block-bytes",
+    type=SIZE,
+    help="Size of a block; the last may be smaller.  [default: blocks.bytes]",
+)
+@click.option(
+    "--group-blocks",
+    default=8,
+    show_default=True,
+    type=click.IntRange(1, 4096),
+    help="Blocks per group.",
+)
 @click.option("--node", default="", help="Preferred node. By default the directory chooses.")
-@click.option("--tier", default="dram", show_default=True, type=click.Choice(("dram", "ssd")), help="Preferred tier.")
-@click.option("--copies", default=1, type=click.IntRange(1, COPIES_MAX), help="Wait until this many nodes hold each group.")
+@click.option(
+    "--tier",
+    default="dram",
+    show_default=True,
+    type=click.Choice(("dram", "ssd")),
+    help="Preferred tier.",
+)
+@click.option(
+    "--copies",
+    default=1,
+    type=click.IntRange(1, COPIES_MAX),
+    help="Wait until this many nodes hold each group.",
+)
 @click.option("--request", default="", help="Request ID to label the groups with.")
-@click.option("--priority", default=0, help="Higher values delay eviction under the `adaptive` and `cost` policies.")
-@click.option("--recompute-cost", default=0, help="Higher values delay eviction under the `cost` policy.")
-@click.option("--ttl", default="0", type=DURATION, help="Idle time after which it expires (policies `adaptive` and `ttl`).")
+@click.option(
+    "--priority",
+    default=0,
+    help="Higher values delay eviction under the `adaptive` and `cost` policies.",
+)
+@click.option(
+    "--recompute-cost", default=0, help="Higher values delay eviction under the `cost` policy."
+)
+@click.option(
+    "--ttl",
+    default="0",
+    type=DURATION,
+    help="Idle time after which it expires (policies `adaptive` and `ttl`).",
+)
 @shared
 @pass_given
 def put(given: Given, /, source: BinaryIO, **options: Any) -> None:
@@ -77,9 +129,14 @@ def put(given: Given, /, source: BinaryIO, **options: Any) -> None:
         for spec, blocks in _groups(source, block_bytes, group_blocks, options):
             sizes.append(spec.sizes)
             yield calls.PutGroup(
-                spec, checksums(spec.checksum, blocks), tuple(blocks), NodeName(options["node"]),
-                Tier[options["tier"].upper()], options["request"], copies=options["copies"],
-            )  # fmt: skip
+                spec,
+                checksums(spec.checksum, blocks),
+                tuple(blocks),
+                NodeName(options["node"]),
+                Tier[options["tier"].upper()],
+                options["request"],
+                copies=options["copies"],
+            )
 
     with Caller(given) as caller:
         for stored in caller.each(puts()):
@@ -94,9 +151,14 @@ def put(given: Given, /, source: BinaryIO, **options: Any) -> None:
         given.data({"groups": done, "bytes": sum(line["bytes"] for line in done)})
 
 
-def _groups(source: BinaryIO, block_bytes: int, group_blocks: int, options: dict[str, Any]) -> Iterator[tuple[Spec, list[bytes]]]:
-    """The input as specs with their blocks. Each group's prefix names all that came up to its end, so that equal keys mean equal
-    bytes; where the caller names the prefix, the caller answers for that."""
+def _groups(
+    source: BinaryIO, block_bytes: int, group_blocks: int, options: dict[str, Any]
+) -> Iterator[tuple[Spec, list[bytes]]]:
+    """The input as specs with their blocks.
+
+    Each group's prefix names all that came up to its end, so that equal keys mean equal bytes;
+    where the caller names the prefix, the caller answers for that.
+    """
     chain, root, parent, number = b"", "", None, 0
     while True:
         blocks = []
@@ -114,14 +176,34 @@ def _groups(source: BinaryIO, block_bytes: int, group_blocks: int, options: dict
             prefix = options["prefix"] + (f"/{number}" if number else "")
         root = root or prefix
         key = Key(
-            options["tenant"], options["model"], options["model_revision"], Layout(options["dtype"]), prefix, len(blocks),
-            options["layers"], options["heads"], options["tokens"], root,
-        )  # fmt: skip
+            options["tenant"],
+            options["model"],
+            options["model_revision"],
+            Layout(options["dtype"]),
+            prefix,
+            len(blocks),
+            options["layers"],
+            options["heads"],
+            options["tokens"],
+            root,
+        )
         group = group_id(key)
-        yield Spec(
-            group, key, tuple(map(len, blocks)), (), options["request"], "", parent,
-            options["priority"], options["recompute_cost"], options["ttl"], options["checksum"],
-        ), blocks  # fmt: skip
+        yield (
+            Spec(
+                group,
+                key,
+                tuple(map(len, blocks)),
+                (),
+                options["request"],
+                "",
+                parent,
+                options["priority"],
+                options["recompute_cost"],
+                options["ttl"],
+                options["checksum"],
+            ),
+            blocks,
+        )
         parent, number = group, number + 1
         if len(blocks[-1]) < block_bytes:
             return
@@ -139,20 +221,29 @@ def _read_whole(source: BinaryIO, size: int) -> bytes:
     return b"".join(parts)
 
 
-# ---- get -----------------------------------------------------------------------------------------------------
+# ---- get
 
 
 @click.command()
 @click.argument("groups", nargs=-1, required=True, type=GROUP, metavar="GROUP...")
-@click.option("--output", type=click.Path(dir_okay=False, path_type=Path), help="Output file, created atomically.")
 @click.option(
-    "--policy", default="source", show_default=True, help="What to do if a group is migrating.",
+    "--output",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="Output file, created atomically.",
+)
+@click.option(
+    "--policy",
+    default="source",
+    show_default=True,
+    help="What to do if a group is migrating.",
     type=click.Choice([each.name.lower() for each in MovePolicy]),
-)  # fmt: skip
+)
 @click.option("--near", default="", help="Preferred node to read from.")
 @shared
 @pass_given
-def get(given: Given, groups: tuple[GroupId, ...], output: Path | None, policy: str, near: str) -> None:
+def get(
+    given: Given, groups: tuple[GroupId, ...], output: Path | None, policy: str, near: str
+) -> None:
     """Read groups to stdout or a file.
 
     Concatenates the groups in order and verifies every block's checksum.
@@ -163,12 +254,23 @@ def get(given: Given, groups: tuple[GroupId, ...], output: Path | None, policy: 
     done: list[dict[str, Any]] = []
     try:
         with Caller(given) as caller, Opened(partial) as target:
-            ops = [calls.GetGroup(group, MovePolicy[policy.upper()], NodeName(near)) for group in groups]
+            ops = [
+                calls.GetGroup(group, MovePolicy[policy.upper()], NodeName(near))
+                for group in groups
+            ]
             for group, got in zip(groups, map(verified, caller.each(ops)), strict=True):
                 for block in got.data:
                     target.write(block)
                 size = sum(memoryview(block).nbytes for block in got.data)
-                done.append({"group": group, "copy": got.route.copy, "node": got.route.node, "tier": got.tier, "bytes": size})
+                done.append(
+                    {
+                        "group": group,
+                        "copy": got.route.copy,
+                        "node": got.route.node,
+                        "tier": got.tier,
+                        "bytes": size,
+                    }
+                )
         if partial is not None and output is not None:
             partial.rename(output)
     except BaseException:
@@ -210,7 +312,7 @@ def described(caller: Caller, group: GroupId) -> answers.Described:
     return answer
 
 
-# ---- looking -------------------------------------------------------------------------------------------------
+# ---- looking
 
 
 @click.command()
@@ -230,18 +332,33 @@ def _record_lines(group: GroupId, record: answers.Described) -> list[str]:
     leaving = " leaving" if record.leaving else ""
     lines = [
         f"group    {group.hex()}",
-        f"key      {key.tenant} {key.model}@{key.model_revision} prefix {key.prefix} tokens {key.tokens[0]}:{key.tokens[1]}",
-        f"size     {record.spec.size_bytes} bytes, {len(record.spec.sizes)} blocks of {key.layout.dtype}, {record.spec.checksum}",
-        f"state    {record.state.name}{reason}{leaving} epoch {record.epoch} version {record.version}",
+        (
+            f"key      {key.tenant} {key.model}@{key.model_revision} prefix {key.prefix} tokens "
+            f"{key.tokens[0]}:{key.tokens[1]}"
+        ),
+        (
+            f"size     {record.spec.size_bytes} bytes, {len(record.spec.sizes)} blocks of "
+            f"{key.layout.dtype}, {record.spec.checksum}"
+        ),
+        (
+            f"state    {record.state.name}{reason}{leaving} epoch {record.epoch} version "
+            f"{record.version}"
+        ),
         f"used     {record.access_count} times",
     ]
     for copy in record.copies:
         absent = " absent" if copy.absent else ""
-        lines.append(f"copy     {copy.copy} {copy.role.name}{absent} at {copy.node} {copy.tier.name} with {copy.pins} pins")
+        lines.append(
+            f"copy     {copy.copy} {copy.role.name}{absent} at {copy.node} {copy.tier.name} with "
+            f"{copy.pins} pins"
+        )
     for hold in record.holds:
         of = f" on {hold.copy}" if hold.kind == 0 else ""
         session = f" of session {hold.session_name}" if hold.session_name else ""
-        lines.append(f"hold     {hold.hold} {hold.kind.name}{of}{session}{f' for {hold.request}' if hold.request else ''}")
+        lines.append(
+            f"hold     {hold.hold} "
+            f"{hold.kind.name}{of}{session}{f' for {hold.request}' if hold.request else ''}"
+        )
     return lines
 
 
@@ -261,11 +378,15 @@ def pages(caller: Caller, limit: int, **filters: Any) -> Iterator[answers.GroupL
 @click.command()
 @click.option("--tenant", default="", help="Filter by tenant.")
 @click.option("--model", default="", help="Filter by model.")
-@click.option("--revision", default="", help="Filter by model revision. NAME also matches NAME#VARIANT.")
+@click.option(
+    "--revision", default="", help="Filter by model revision. NAME also matches NAME#VARIANT."
+)
 @click.option("--node", default="", help="Filter by node or shared store.")
 @click.option("--request", default="", help="Filter by request ID.")
 @click.option("--block", default="", help="Filter by block ID.")
-@click.option("--limit", default=0, type=click.IntRange(min=0), help="Maximum number of groups; 0 for all.")
+@click.option(
+    "--limit", default=0, type=click.IntRange(min=0), help="Maximum number of groups; 0 for all."
+)
 @shared
 @pass_given
 def ls(given: Given, /, limit: int, **filters: Any) -> None:
@@ -279,13 +400,18 @@ def group_line(line: answers.GroupLine) -> str:
     """One group for people."""
     where = f"{line.node or '-'}/{line.tier.name if line.node else '-'}"
     holds = f"pins {line.pins} refs {line.refs}"
-    what = f"{line.size_bytes:>10} B  epoch {line.epoch}  {holds}  {line.tenant} {line.model} {line.model_revision}".rstrip()
+    what = (
+        f"{line.size_bytes:>10} B  epoch {line.epoch}  {holds}  {line.tenant} {line.model} "
+        f"{line.model_revision}"
+    ).rstrip()
     return f"{line.group.hex()}  {line.state.name:13}  {where:16}  {what}"
 
 
 @click.command()
 @click.argument("groups", nargs=-1, required=True, type=GROUP, metavar="GROUP...")
-@click.option("--each", is_flag=True, help="Locate every group, not just the longest readable prefix.")
+@click.option(
+    "--each", is_flag=True, help="Locate every group, not just the longest readable prefix."
+)
 @click.option("--near", default="", help="Preferred node to read from.")
 @shared
 @pass_given
@@ -297,20 +423,33 @@ def locate(given: Given, groups: tuple[GroupId, ...], each: bool, near: str) -> 
     with Caller(given) as caller:
         query = commands.Locate(caller.config.client, "", groups, not each, False, NodeName(near))
         found: answers.Located = caller.ask(query)
-    missing = [{"group": one.group, "state": "" if one.state < 0 else State(one.state).name} for one in found.missing]
-    given.data({"routes": found.routes, "missing": missing}, lambda: [_route_line(route) for route in found.routes])
+    missing = [
+        {"group": one.group, "state": "" if one.state < 0 else State(one.state).name}
+        for one in found.missing
+    ]
+    given.data(
+        {"routes": found.routes, "missing": missing},
+        lambda: [_route_line(route) for route in found.routes],
+    )
     if found.missing and (each or not found.routes):
         first = found.missing[0]
         if first.state < 0:
             raise refused("UnknownGroup", f"{first.group.hex()} is not known")
         name = first.group.hex()
-        raise refused("Unreadable", f"{name} is {State(first.state).name} and has no readable copy: see `pinfold stat {name}`")
+        raise refused(
+            "Unreadable",
+            f"{name} is {State(first.state).name} and has no readable copy: see `pinfold stat "
+            f"{name}`",
+        )
 
 
 def _route_line(route: answers.Route) -> str:
     moving = "  moving" if route.moving else ""
     where = f"{route.node}/{route.tier.name}"
-    return f"{route.group.hex()}  {route.copy}  {where:16}  {route.size_bytes:>10} B  {route.address or 'a store'}{moving}"
+    return (
+        f"{route.group.hex()}  {route.copy}  {where:16}  {route.size_bytes:>10} B  "
+        f"{route.address or 'a store'}{moving}"
+    )
 
 
 COMMANDS = (put, get, stat, ls, locate)

@@ -6,7 +6,7 @@ import sys
 from importlib import import_module
 from typing import Final
 
-from ..core.errors import REFUSALS, PinfoldError, RefusalError, Retry
+from pinfold.core.errors import REFUSALS, PinfoldError, RefusalError, Retry
 
 MEANINGS: Final = {
     0: "Success.",
@@ -22,10 +22,18 @@ MEANINGS: Final = {
 }
 
 MODULES: Final = (
-    "pinfold.core.errors", "pinfold.loops.answer", "pinfold.settings.sources", "pinfold.settings.keys", "pinfold.backends.base",
-    "pinfold.backends.tier", "pinfold.transport.base", "pinfold.core.driver", "pinfold.processes.probe",
-    "pinfold.processes.cluster", "pinfold.metrics.page",
-)  # fmt: skip
+    "pinfold.core.errors",
+    "pinfold.loops.future",
+    "pinfold.settings.sources",
+    "pinfold.settings.keys",
+    "pinfold.backends.base",
+    "pinfold.backends.tier",
+    "pinfold.transport.base",
+    "pinfold.core.driver",
+    "pinfold.processes.probe",
+    "pinfold.processes.cluster",
+    "pinfold.metrics.endpoint",
+)
 """Modules that define the exceptions that users can see."""
 
 RETRIES: Final = {Retry.NEVER: "no", Retry.SAME_ID: "resend", Retry.AFTER: "later"}
@@ -42,26 +50,50 @@ def page() -> str:
         "|---|---|",
         *(f"| {code} | {meaning} |" for code, meaning in MEANINGS.items()),
         "",
-        "`DeadlineReached` exits with 4 if the call certainly had no effect. Any failure with an unknown outcome exits with 3,",
+        (
+            "`DeadlineReached` exits with 4 if the call certainly had no effect. Any failure "
+            "with an unknown outcome exits with 3,"
+        ),
         "unless its own code is 4 or 5. A traceback from the command line is a bug in pinfold.",
         "",
         "## Refusals",
         "",
-        "A failed call raises `CallFailed`, whose `refusal.reason` is one of the following. Under Retry, *resend* means that the",
-        "same request, with the same sequence number, can be sent again, and *later* that a new request may succeed.",
+        (
+            "A failed call raises `CallFailed`, whose `refusal.reason` is one of the following. "
+            "Under Retry, *resend* means that the"
+        ),
+        (
+            "same request, with the same sequence number, can be sent again, and *later* that a "
+            "new request may succeed."
+        ),
         "",
         "| Reason | Exit code | Effect | Retry | Meaning |",
         "|---|---|---|---|---|",
     ]
     for reason, info in sorted(REFUSALS.items()):
         effect = "none" if info.definite else "unknown"
-        lines.append(f"| `{reason}` | {info.exit_code} | {effect} | {RETRIES[info.retry]} | {info.meaning} |")
-    lines += ["", "## Exceptions", "", "| Exception | Base class | Exit code | Meaning |", "|---|---|---|---|"]
+        lines.append(
+            f"| `{reason}` | {info.exit_code} | {effect} | {RETRIES[info.retry]} | {info.meaning} |"
+        )
+    lines += [
+        "",
+        "## Exceptions",
+        "",
+        "| Exception | Base class | Exit code | Meaning |",
+        "|---|---|---|---|",
+    ]
     for module in MODULES:
         for name, kind in vars(import_module(module)).items():
-            if isinstance(kind, type) and issubclass(kind, PinfoldError) and kind.__module__ == module:
+            if (
+                isinstance(kind, type)
+                and issubclass(kind, PinfoldError)
+                and kind.__module__ == module
+            ):
                 code = "by reason" if issubclass(kind, RefusalError) else kind.exit_code
-                lines.append(f"| `{name}` | `{kind.__bases__[0].__name__}` | {code} | {' '.join(str(kind.__doc__).split())} |")
+                lines.append(
+                    f"| `{name}` | `{kind.__bases__[0].__name__}` | {code} | "
+                    f"{' '.join(str(kind.__doc__).split())} |"
+                )
     return "\n".join([*lines, ""])
 
 

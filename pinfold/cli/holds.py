@@ -1,7 +1,8 @@
 """`pin`, `unpin`, `ref`, `unref`: holds, which live in a session.
 
-With `--session NAME` the session outlives the command: each command that names it renews its lease, and what was not released
-goes when the lease ends. Without it the hold lives as long as the command, which waits for Ctrl-C.
+With `--session NAME` the session outlives the command: each command that names it renews its lease,
+and what was not released goes when the lease ends. Without it the hold lives as long as the
+command, which waits for Ctrl-C.
 """
 
 from __future__ import annotations
@@ -11,19 +12,27 @@ from typing import Any
 
 import click
 
-from ..core import answers, commands
-from ..core.client import calls
-from ..core.ids import NO_COPY, CopyId, GroupId, HoldId, MovePolicy, NodeName
-from ..processes.serving import ProcessHost
-from ..settings.units import show_duration
-from .calls import Caller, ready
-from .shared import COPY, DURATION, GROUP, HOLD, F, Given, pass_given, shared
+from pinfold.cli.calls import Caller, ready
+from pinfold.cli.common import COPY, DURATION, GROUP, HOLD, F, Given, pass_given, shared
+from pinfold.core import answers, commands
+from pinfold.core.client import calls
+from pinfold.core.ids import NO_COPY, CopyId, GroupId, HoldId, MovePolicy, NodeName
+from pinfold.processes.serving import ProcessHost
+from pinfold.settings.units import show_duration
 
-SESSION = click.option("--session", default="", metavar="NAME", help="Named session that keeps the hold between commands.")
+SESSION = click.option(
+    "--session",
+    default="",
+    metavar="NAME",
+    help="Named session that keeps the hold between commands.",
+)
 LEASE = click.option(
-    "--lease", default="0", type=DURATION, metavar="DURATION",
+    "--lease",
+    default="0",
+    type=DURATION,
+    metavar="DURATION",
     help="The session's lease.  [default: 10m with a name, else client.lease]",
-)  # fmt: skip
+)
 
 LOOK_MS = 200
 """How often a command that holds something looks whether it still does."""
@@ -36,23 +45,37 @@ def _taking(command: F) -> F:
 
 @click.command()
 @click.argument("group", type=GROUP)
-@click.option("--copy", "copy_id", default=None, type=COPY, help="Copy to pin.  [default: any readable copy]")
 @click.option(
-    "--policy", default="source", show_default=True, help="What to do if the group is migrating.",
+    "--copy", "copy_id", default=None, type=COPY, help="Copy to pin.  [default: any readable copy]"
+)
+@click.option(
+    "--policy",
+    default="source",
+    show_default=True,
+    help="What to do if the group is migrating.",
     type=click.Choice([each.name.lower() for each in MovePolicy]),
-)  # fmt: skip
+)
 @click.option("--near", default="", help="Preferred node to read from.")
 @_taking
 @shared
 @pass_given
 def pin(
-    given: Given, group: GroupId, copy_id: CopyId | None, policy: str, near: str, session: str, lease: int, request: str
+    given: Given,
+    group: GroupId,
+    copy_id: CopyId | None,
+    policy: str,
+    near: str,
+    session: str,
+    lease: int,
+    request: str,
 ) -> None:
     """Protect a copy from eviction and migration.
 
     Prints the hold ID. Only `move --allow-pinned` migrates a pinned group.
     """
-    body = commands.Pin(group, copy_id or NO_COPY, MovePolicy[policy.upper()], request, NodeName(near))
+    body = commands.Pin(
+        group, copy_id or NO_COPY, MovePolicy[policy.upper()], request, NodeName(near)
+    )
     _hold(given, session, lease, body, commands.Unpin)
 
 
@@ -69,13 +92,16 @@ def ref(given: Given, group: GroupId, session: str, lease: int, request: str) ->
     _hold(given, session, lease, commands.Ref(group, request), commands.Unref)
 
 
-def _hold(given: Given, session: str, lease_ms: int, body: Any, release: Callable[[HoldId], Any]) -> None:
+def _hold(
+    given: Given, session: str, lease_ms: int, body: Any, release: Callable[[HoldId], Any]
+) -> None:
     if session:
         with Caller(given, session=session, lease_ms=lease_ms) as caller:
             taken = caller.do(body)
             _tell(given, caller, taken, session)
         return
-    with Caller(given, lease_ms=lease_ms) as caller, ProcessHost() as ending:  # in this order: signals are ProcessHost's now
+    # In this order: signals are ProcessHost's now.
+    with Caller(given, lease_ms=lease_ms) as caller, ProcessHost() as ending:
         taken = caller.do(body)
         _tell(given, caller, taken, "")
         given.say_aside("held until Ctrl-C")
@@ -86,25 +112,38 @@ def _hold(given: Given, session: str, lease_ms: int, body: Any, release: Callabl
         caller.do(release(taken.hold), 1_000)
 
 
-def _tell(given: Given, caller: Caller, taken: answers.Pinned | answers.Referred, session: str) -> None:
+def _tell(
+    given: Given, caller: Caller, taken: answers.Pinned | answers.Referred, session: str
+) -> None:
     lease_ms = max(caller.collect(lambda state: (state.session.lease_ms,)))
     document = {"hold": taken.hold, "group": taken.group, "session": session, "lease_ms": lease_ms}
     if isinstance(taken, answers.Pinned):
         document |= {"copy": taken.route.copy, "node": taken.route.node, "tier": taken.route.tier}
     given.data(document, lambda: [str(taken.hold)])
     if session:
-        given.say_aside(f"held by session {session} for {show_duration(lease_ms)} after its last command")
+        given.say_aside(
+            f"held by session {session} for {show_duration(lease_ms)} after its last command"
+        )
 
 
-def _release(given: Given, session: str, hold: HoldId | None, everything: bool, body: Callable[[HoldId], Any]) -> None:
+def _release(
+    given: Given, session: str, hold: HoldId | None, everything: bool, body: Callable[[HoldId], Any]
+) -> None:
     if (hold is None) == (not everything):
-        raise click.UsageError("pass one hold ID, or --all to close the session and release all its holds")
+        raise click.UsageError(
+            "pass one hold ID, or --all to close the session and release all its holds"
+        )
     if session.startswith("client/"):  # the owner of a session without a name, as `top` shows it
-        raise click.UsageError(f"{session} is a process (HOST:PID), not a session: stop it, and its holds expire with its lease")
+        raise click.UsageError(
+            f"{session} is a process (HOST:PID), not a session: stop it, and its holds expire "
+            "with its lease"
+        )
     with Caller(given, session=session) as caller:
         if hold is not None:
             released: answers.Released = caller.do(body(hold))
-            given.data({"hold": released.hold, "group": released.group}, lambda: [released.group.hex()])
+            given.data(
+                {"hold": released.hold, "group": released.group}, lambda: [released.group.hex()]
+            )
             return
         # The session is joined by the first command; there is nothing to say but that there is one.
         caller.do(commands.ReleaseRequest(""))
@@ -113,8 +152,12 @@ def _release(given: Given, session: str, hold: HoldId | None, everything: bool, 
 
 
 def _releasing(command: F) -> F:
-    session = click.option("--session", required=True, metavar="NAME", help="Named session that owns the hold.")
-    everything = click.option("--all", "everything", is_flag=True, help="Release all pins and refs of the session.")
+    session = click.option(
+        "--session", required=True, metavar="NAME", help="Named session that owns the hold."
+    )
+    everything = click.option(
+        "--all", "everything", is_flag=True, help="Release all pins and refs of the session."
+    )
     return click.argument("hold", required=False, type=HOLD)(session(everything(command)))
 
 

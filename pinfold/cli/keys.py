@@ -1,4 +1,7 @@
-"""`pinfold keys`: who may come to a cluster. Each command works on files, so it needs no cluster that runs."""
+"""`pinfold keys`: who may come to a cluster.
+
+Each command works on files, so it needs no cluster that runs.
+"""
 
 from __future__ import annotations
 
@@ -10,10 +13,11 @@ from typing import Any
 
 import click
 
-from ..core.errors import Refusal, RefusalError
-from ..loops.roles import check_role
-from ..settings import etcd
-from ..settings.keys import (
+from pinfold.cli.common import ETCD, NODES, Given, pass_given, sets, shared
+from pinfold.core.errors import Refusal, RefusalError
+from pinfold.loops.roles import check_role
+from pinfold.settings import etcd
+from pinfold.settings.keys import (
     KeyFileError,
     editing,
     file_of,
@@ -24,9 +28,8 @@ from ..settings.keys import (
     read_list,
     write_whole,
 )
-from ..settings.sources import CONFIG_NAME, dump
-from ..transport.keys import DIRECTORY, raw_of
-from .shared import ETCD, NODES, Given, pass_given, sets, shared
+from pinfold.settings.sources import CONFIG_NAME, dump
+from pinfold.transport.keys import DIRECTORY, raw_of
 
 LIST = sets("keys.list", "--list", metavar="FILE")
 
@@ -39,15 +42,23 @@ def _role(_context: click.Context, parameter: click.Parameter, role: str) -> str
 
 
 ROLE = click.option(
-    "--role", required=True, callback=_role, metavar="ROLE", help="directory, node:NAME, client:TENANT or admin."
+    "--role",
+    required=True,
+    callback=_role,
+    metavar="ROLE",
+    help="directory, node:NAME, client:TENANT or admin.",
 )
 
 
 class _TakesKey(click.Command):
-    """One key in 64 starts with a hyphen. A leading space keeps click from parsing it as an option."""
+    """One key in 64 starts with a hyphen. A leading space keeps click from parsing it as an
+    option.
+    """
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        return super().parse_args(ctx, [f" {word}" if re.fullmatch(r"-[\w-]{42}", word) else word for word in args])
+        return super().parse_args(
+            ctx, [f" {word}" if re.fullmatch(r"-[\w-]{42}", word) else word for word in args]
+        )
 
 
 @click.group()
@@ -85,20 +96,30 @@ def new(given: Given, folder: Path, role: str, name: str) -> None:
 def cluster(given: Given, folder: Path, nodes: tuple[str, ...]) -> None:
     """Create all access keys for a cluster.
 
-    Writes to FOLDER a key for each process, an admin key, and a pinfold.toml with the directory's address (--endpoints). Existing
-    files are kept.
+    Writes to FOLDER a key for each process, an admin key, and a pinfold.toml with the directory's
+    address (--endpoints). Existing files are kept.
     """
     make_keys(folder, nodes)
-    file, public, values = folder / CONFIG_NAME, read_key(file_of(folder, DIRECTORY)).pair.public, given.config.values
+    file, public, values = (
+        folder / CONFIG_NAME,
+        read_key(file_of(folder, DIRECTORY)).pair.public,
+        given.config.values,
+    )
     if not file.exists():
-        addresses = {path: [f"{each}#{public}" for each in values[path]] for path in ("client.endpoints", "node.directories")}
+        addresses = {
+            path: [f"{each}#{public}" for each in values[path]]
+            for path in ("client.endpoints", "node.directories")
+        }
         if values["etcd.endpoints"]:  # the addresses are those of one directory
             first, *others = addresses["client.endpoints"]
             addresses |= {"node.directories": [first], "node.standbys": others}
         write_whole(file, dump(given.config.given | addresses))
     elif given.flags:
         given.say_aside(f"{file} exists and was kept; edit it to change settings")
-    given.data({"config": str(file), "key": public}, lambda: [str(file), f"the directory's key is {public}"])
+    given.data(
+        {"config": str(file), "key": public},
+        lambda: [str(file), f"the directory's key is {public}"],
+    )
 
 
 @keys.command(cls=_TakesKey)
@@ -113,7 +134,9 @@ def add(given: Given, public: str, role: str) -> None:
     try:
         raw_of(public := public.strip())
         if role == DIRECTORY:
-            raise ValueError("a directory's key is part of its endpoint and does not belong on the allowlist")
+            raise ValueError(
+                "a directory's key is part of its endpoint and does not belong on the allowlist"
+            )
     except ValueError as error:
         raise KeyFileError(str(error)) from None
     _change(given, lambda roles: roles | {public: role})
@@ -155,7 +178,9 @@ def list_(given: Given) -> None:
 
 
 def _change(given: Given, change: Callable[[dict[str, str]], dict[str, str]]) -> str:
-    """Edit the allowlist file, and the allowlist in etcd if there is one. Returns where the list is."""
+    """Edit the allowlist file, and the allowlist in etcd if there is one. Returns where the list
+    is.
+    """
     own, in_etcd = given.config.settings.keys, etcd.allowlist(given.config.settings)
     if in_etcd:
         in_etcd.update(change)

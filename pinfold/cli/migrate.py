@@ -6,26 +6,32 @@ from pathlib import Path
 
 import click
 
-from .shared import Given, pass_given, shared
+from pinfold.cli.common import Given, pass_given, shared
 
 
 @click.command()
 @click.option(
-    "--data", required=True, type=click.Path(exists=True, file_okay=False, path_type=Path),
+    "--data",
+    required=True,
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
     help="The folder of `pinfold up`, a directory, a node or a shared store.",
-)  # fmt: skip
+)
 @shared
 @pass_given
 def migrate(given: Given, data: Path) -> None:
     """Convert data of the first release, offline.
 
-    Converts all metadata of record format 2 and all block files of format 1 in the folder. Stop the cluster first. It needs as
-    much free disk space as the data takes, and leaves the original intact if it fails. Later formats need no command.
+    Converts all metadata of record format 2 and all block files of format 1 in the folder. Stop the
+    cluster first. It needs as much free disk space as the data takes, and leaves the original
+    intact if it fails. Later formats need no command.
     """
-    from .. import first_release
+    from pinfold import first_release
 
     files, stores = first_release.migrate(data)
-    given.data({"block_files": files, "stores": stores}, lambda: [f"converted {files} block files and {stores} metadata stores"])
+    given.data(
+        {"block_files": files, "stores": stores},
+        lambda: [f"converted {files} block files and {stores} metadata stores"],
+    )
 
 
 COMMANDS = (migrate,)

@@ -1,4 +1,7 @@
-"""`move`, `evict`, `replicate`, `drain`: decisions about where groups are. Each can wait for the end of what it has begun."""
+"""`move`, `evict`, `replicate`, `drain`: decisions about where groups are.
+
+Each can wait for the end of what it has begun.
+"""
 
 from __future__ import annotations
 
@@ -8,16 +11,23 @@ from collections.abc import Callable
 
 import click
 
-from ..client.loop import CallFailed
-from ..core import answers, commands
-from ..core.ids import CopyId, GroupId, NodeName, Role
-from ..processes.serving import clock_ms
-from .calls import Caller, refused
-from .data import described
-from .shared import COPY, DURATION, GROUP, Given, pass_given, shared
+from pinfold.cli.calls import Caller, refused
+from pinfold.cli.common import COPY, DURATION, GROUP, Given, pass_given, shared
+from pinfold.cli.data import described
+from pinfold.client.loop import CallFailed
+from pinfold.core import answers, commands
+from pinfold.core.ids import CopyId, GroupId, NodeName, Role
+from pinfold.processes.serving import clock_ms
 
-WAIT = click.option("--wait/--no-wait", default=True, show_default=True, help="Wait for completion, up to --timeout.")
-EPOCH = click.option("--expected-epoch", default=0, help="Refuse if the group has changed since this epoch.")
+WAIT = click.option(
+    "--wait/--no-wait",
+    default=True,
+    show_default=True,
+    help="Wait for completion, up to --timeout.",
+)
+EPOCH = click.option(
+    "--expected-epoch", default=0, help="Refuse if the group has changed since this epoch."
+)
 PROGRESS_MS = 10_000
 LOOK_MS = 100
 """How often a replica is looked for: its end is no event that one could wait for."""
@@ -26,17 +36,39 @@ LOOK_MS = 100
 @click.command()
 @click.argument("group", type=GROUP)
 @click.argument("target", required=False, metavar="[NODE|STORE]")
-@click.option("--cancel", "cancelled", default=None, type=COPY, metavar="MOVE", help="Cancel this migration and keep the source.")
-@click.option("--allow-pinned", is_flag=True, help="Migrate even if pinned. The source is freed once unpinned.")
-@click.option("--deadline", default="0", type=DURATION, help="Abort after this long.  [default: directory.move]")
+@click.option(
+    "--cancel",
+    "cancelled",
+    default=None,
+    type=COPY,
+    metavar="MOVE",
+    help="Cancel this migration and keep the source.",
+)
+@click.option(
+    "--allow-pinned",
+    is_flag=True,
+    help="Migrate even if pinned. The source is freed once unpinned.",
+)
+@click.option(
+    "--deadline",
+    default="0",
+    type=DURATION,
+    help="Abort after this long.  [default: directory.move]",
+)
 @EPOCH
 @WAIT
 @shared
 @pass_given
 def move(
-    given: Given, group: GroupId, target: str | None, cancelled: CopyId | None, allow_pinned: bool, deadline: int,
-    expected_epoch: int, wait: bool,
-) -> None:  # fmt: skip
+    given: Given,
+    group: GroupId,
+    target: str | None,
+    cancelled: CopyId | None,
+    allow_pinned: bool,
+    deadline: int,
+    expected_epoch: int,
+    wait: bool,
+) -> None:
     """Migrate a group to a node or shared store.
 
     Prints the migration ID.
@@ -58,7 +90,9 @@ def move(
     if wait and outcome == "moving":
         given.say_aside(f"timed out waiting for the copy to {target}; the migration continues")
     if outcome not in ("done", "moving"):
-        raise refused("Cancelled", f"the move to {target} was aborted: {outcome}; see the node logs")
+        raise refused(
+            "Cancelled", f"the move to {target} was aborted: {outcome}; see the node logs"
+        )
 
 
 def _settled(caller: Caller, accepted: answers.MoveAccepted) -> str:
@@ -78,21 +112,38 @@ def _settled(caller: Caller, accepted: answers.MoveAccepted) -> str:
 
 @click.command()
 @click.argument("group", required=False, type=GROUP)
-@click.option("--tenant", default="", help="Purge all groups of this tenant. Only --timeout limits the wait.")
+@click.option(
+    "--tenant", default="", help="Purge all groups of this tenant. Only --timeout limits the wait."
+)
 @click.option("--model", default="", help="With --tenant: purge only this model.")
-@click.option("--revision", help="With --tenant: purge only this model revision. NAME also matches NAME#VARIANT.")
-@click.option("--defer", is_flag=True, help="If the group is held or being written, refuse new holds and evict it afterwards.")
+@click.option(
+    "--revision",
+    help="With --tenant: purge only this model revision. NAME also matches NAME#VARIANT.",
+)
+@click.option(
+    "--defer",
+    is_flag=True,
+    help="If the group is held or being written, refuse new holds and evict it afterwards.",
+)
 @EPOCH
 @WAIT
 @shared
 @pass_given
 def evict(
-    given: Given, group: GroupId | None, tenant: str, model: str, defer: bool, expected_epoch: int, wait: bool,
+    given: Given,
+    group: GroupId | None,
+    tenant: str,
+    model: str,
+    defer: bool,
+    expected_epoch: int,
+    wait: bool,
     revision: str | None,
-) -> None:  # fmt: skip
+) -> None:
     """Evict a group, or purge a tenant."""
     if (group is None) is not bool(tenant) or ((model or revision) and not tenant):
-        raise click.UsageError("pass either a group, or --tenant with an optional --model and --revision")
+        raise click.UsageError(
+            "pass either a group, or --tenant with an optional --model and --revision"
+        )
     if revision == "":  # an unset shell variable must not purge every revision
         raise click.UsageError("--revision must not be empty")
     if group is None:
@@ -102,20 +153,40 @@ def evict(
         accepted: answers.EvictAccepted = caller.do(commands.Evict(group, expected_epoch, defer))
         outcome = "waiting" if accepted.waiting else "evicting"
         if wait:
-            awaited: answers.Awaited = caller.ask(commands.Await(caller.config.client, "", "gone", group))
+            awaited: answers.Awaited = caller.ask(
+                commands.Await(caller.config.client, "", "gone", group)
+            )
             outcome = "gone" if awaited.outcome == "gone" else outcome
     for cell in caller.silent_cells:
-        given.say_aside(f"cell {cell} is not responding and may still have the group; repeat the eviction when it is back")
+        given.say_aside(
+            f"cell {cell} is not responding and may still have the group; repeat the eviction "
+            "when it is back"
+        )
     if wait and outcome != "gone":
-        given.say_aside("timed out waiting for holds and writes to end, and for nodes to free the group; the eviction continues")
+        given.say_aside(
+            "timed out waiting for holds and writes to end, and for nodes to free the group; the "
+            "eviction continues"
+        )
     skipped = {"skipped_cells": caller.silent_cells} if caller.silent_cells else {}
-    given.data({"group": group, "outcome": outcome, "epoch": accepted.epoch, **skipped}, lambda: [f"{group.hex()} {outcome}"])
+    given.data(
+        {"group": group, "outcome": outcome, "epoch": accepted.epoch, **skipped},
+        lambda: [f"{group.hex()} {outcome}"],
+    )
 
 
-def _until_done(given: Given, caller: Caller, query: commands.Await, progress: Callable[[answers.Awaited], str]) -> str:
-    """Wait for a purge or drain and print its `progress`. Only --timeout limits the wait; the setting limits each call."""
+def _until_done(
+    given: Given, caller: Caller, query: commands.Await, progress: Callable[[answers.Awaited], str]
+) -> str:
+    """Wait for a purge or drain and print its `progress`.
+
+    Only --timeout limits the wait; the setting limits each call.
+    """
     step = min(caller.config.timeout_ms, PROGRESS_MS)
-    until = clock_ms() + caller.config.timeout_ms if given.config.origins["client.timeout"] == "--timeout" else sys.maxsize
+    until = (
+        clock_ms() + caller.config.timeout_ms
+        if given.config.origins["client.timeout"] == "--timeout"
+        else sys.maxsize
+    )
     while True:
         try:
             awaited: answers.Awaited = caller.ask(query, step)
@@ -123,7 +194,11 @@ def _until_done(given: Given, caller: Caller, query: commands.Await, progress: C
                 return awaited.outcome
             sentence = progress(awaited)
         except CallFailed as failed:
-            if failed.refusal.reason != "DeadlineReached" or until == sys.maxsize or clock_ms() >= until:
+            if (
+                failed.refusal.reason != "DeadlineReached"
+                or until == sys.maxsize
+                or clock_ms() >= until
+            ):
                 raise
             sentence = "waiting for the directory"
         if (left := until - clock_ms()) < PROGRESS_MS // 10:
@@ -138,7 +213,12 @@ def _purge(given: Given, tenant: str, model: str, revision: str, wait: bool) -> 
         accepted: answers.PurgeAccepted = caller.do(commands.Purge(tenant, model, revision))
         query = commands.Await(caller.config.client, "", "purged", node=NodeName(accepted.purge))
         if wait:
-            outcome = _until_done(given, caller, query, lambda last: f"the purge continues and waits for {last.waiting_for}")
+            outcome = _until_done(
+                given,
+                caller,
+                query,
+                lambda last: f"the purge continues and waits for {last.waiting_for}",
+            )
     document = {"tenant": tenant, "model": model, "revision": revision, "outcome": outcome}
     given.data(document, lambda: [f"{tenant} {model}{revision and '@'}{revision} {outcome}"])
 
@@ -146,12 +226,31 @@ def _purge(given: Given, tenant: str, model: str, revision: str, wait: bool) -> 
 @click.command()
 @click.argument("group", type=GROUP)
 @click.argument("target", required=False, metavar="[NODE|STORE]")
-@click.option("--drop", "dropped", default=None, type=COPY, metavar="COPY", help="Delete this replica instead.")
-@click.option("--deadline", default="0", type=DURATION, help="Abort after this long.  [default: directory.move]")
+@click.option(
+    "--drop",
+    "dropped",
+    default=None,
+    type=COPY,
+    metavar="COPY",
+    help="Delete this replica instead.",
+)
+@click.option(
+    "--deadline",
+    default="0",
+    type=DURATION,
+    help="Abort after this long.  [default: directory.move]",
+)
 @WAIT
 @shared
 @pass_given
-def replicate(given: Given, group: GroupId, target: str | None, dropped: CopyId | None, deadline: int, wait: bool) -> None:
+def replicate(
+    given: Given,
+    group: GroupId,
+    target: str | None,
+    dropped: CopyId | None,
+    deadline: int,
+    wait: bool,
+) -> None:
     """Create a read replica of a group.
 
     Prints the replica's copy ID.
@@ -163,9 +262,14 @@ def replicate(given: Given, group: GroupId, target: str | None, dropped: CopyId 
             caller.do(commands.DropReplica(group, dropped))
             given.data({"group": group, "dropped": dropped}, lambda: [f"{dropped} dropped"])
             return
-        accepted: answers.ReplicaAccepted = caller.do(commands.Replicate(group, NodeName(target or ""), deadline))
+        accepted: answers.ReplicaAccepted = caller.do(
+            commands.Replicate(group, NodeName(target or ""), deadline)
+        )
         outcome = _made(caller, group, accepted.copy) if wait else "copying"
-    given.data({"copy": accepted.copy, "group": group, "target": target, "outcome": outcome}, lambda: [str(accepted.copy)])
+    given.data(
+        {"copy": accepted.copy, "group": group, "target": target, "outcome": outcome},
+        lambda: [str(accepted.copy)],
+    )
     if wait and outcome == "copying":
         given.say_aside(f"timed out waiting for the copy to {target}; the replication continues")
     if outcome == "failed":
@@ -193,7 +297,9 @@ def _made(caller: Caller, group: GroupId, copy_id: CopyId) -> str:
 @click.argument("node", required=False, default="")
 @click.option("--off", is_flag=True, help="Return the node to service.")
 @click.option(
-    "--wait/--no-wait", default=False, help="Wait until the node is empty (with --off: registered). Fails after --timeout."
+    "--wait/--no-wait",
+    default=False,
+    help="Wait until the node is empty (with --off: registered). Fails after --timeout.",
 )
 @shared
 @pass_given
@@ -207,14 +313,26 @@ def drain(given: Given, node: str, off: bool, wait: bool) -> None:
         raise click.UsageError("no node given: pass its name, or set node.name")
     outcome = "used again" if off else "draining"
     with Caller(given) as caller:
-        accepted = _drain(caller, commands.Drain(name, not off), clock_ms() + caller.config.timeout_ms if off and wait else 0)
+        accepted = _drain(
+            caller,
+            commands.Drain(name, not off),
+            clock_ms() + caller.config.timeout_ms if off and wait else 0,
+        )
 
         def progress(_last: answers.Awaited) -> str:
             report: answers.StatusReport = caller.ask(commands.Status(caller.config.client, ""))
-            return f"{name} is still draining: {sum(line.copies for line in report.nodes if line.node == name)} copies are left"
+            return (
+                f"{name} is still draining: "
+                f"{sum(line.copies for line in report.nodes if line.node == name)} copies are left"
+            )
 
         if wait and not off:
-            outcome = _until_done(given, caller, commands.Await(caller.config.client, "", "drained", node=name), progress)
+            outcome = _until_done(
+                given,
+                caller,
+                commands.Await(caller.config.client, "", "drained", node=name),
+                progress,
+            )
     document = {"node": name, "outcome": outcome, "copies": accepted.copies}
     given.data(document, lambda: [f"{name} {outcome}, {accepted.copies} copies at the start"])
 
@@ -229,7 +347,10 @@ def _drain(caller: Caller, body: commands.Drain, until: int) -> answers.DrainAcc
             if failed.refusal.reason != "UnknownNode" or not until:
                 raise
             if clock_ms() >= until:
-                raise refused("UnknownNode", f"timed out waiting for {body.node} to register; check its node.advertise") from None
+                raise refused(
+                    "UnknownNode",
+                    f"timed out waiting for {body.node} to register; check its node.advertise",
+                ) from None
             time.sleep(LOOK_MS / 1_000)
 
 

@@ -8,12 +8,12 @@ from typing import Final
 import click
 from attrs import asdict
 
-from ..core.directory.policies import ADAPTIVE, POLICIES
-from ..job.plan import chain_of, make_plan
-from ..job.trace import TraceError, in_time_order, read_trace
-from ..settings.units import about_size
-from .job import MODELS, check_report
-from .shared import SIZE, Given, pass_given, shared
+from pinfold.cli.common import SIZE, Given, pass_given, shared
+from pinfold.cli.workloads import MODELS, check_report
+from pinfold.core.directory.policy.policies import ADAPTIVE, POLICIES
+from pinfold.settings.units import about_size
+from pinfold.workloads.plan import chain_of, make_plan
+from pinfold.workloads.trace import TraceError, in_time_order, read_trace
 
 CHUNK_TOKENS: Final = 256
 POSITIVE: Final = click.IntRange(1, 2**40)
@@ -21,25 +21,65 @@ POSITIVE: Final = click.IntRange(1, 2**40)
 
 @click.command()
 @click.argument("trace")
-@click.option("--model", type=click.Choice(tuple(MODELS)), default="8b", show_default=True, help="Sets the KV bytes per token.")
-@click.option("--token-bytes", type=SIZE, help="KV size per token of any other model, such as 160KiB.")
-@click.option("--capacity", type=SIZE, multiple=True, help="Cluster capacity; repeatable. By default, up to the working set.")
 @click.option(
-    "--policy", type=click.Choice(sorted(POLICIES)), multiple=True, help=f"Repeatable. By default {ADAPTIVE}, lru and lfu."
+    "--model",
+    type=click.Choice(tuple(MODELS)),
+    default="8b",
+    show_default=True,
+    help="Sets the KV bytes per token.",
 )
-@click.option("--block-tokens", type=POSITIVE, metavar="N", help="Tokens per hash in the trace. Inferred by default.")
-@click.option("--chunk-tokens", type=POSITIVE, metavar="N", help=f"Tokens per chunk: {CHUNK_TOKENS}, rounded up to whole blocks.")
+@click.option(
+    "--token-bytes", type=SIZE, help="KV size per token of any other model, such as 160KiB."
+)
+@click.option(
+    "--capacity",
+    type=SIZE,
+    multiple=True,
+    help="Cluster capacity; repeatable. By default, up to the working set.",
+)
+@click.option(
+    "--policy",
+    type=click.Choice(sorted(POLICIES)),
+    multiple=True,
+    help=f"Repeatable. By default {ADAPTIVE}, lru and lfu.",
+)
+@click.option(
+    "--block-tokens",
+    type=POSITIVE,
+    metavar="N",
+    help="Tokens per hash in the trace. Inferred by default.",
+)
+@click.option(
+    "--chunk-tokens",
+    type=POSITIVE,
+    metavar="N",
+    help=f"Tokens per chunk: {CHUNK_TOKENS}, rounded up to whole blocks.",
+)
 @click.option("--requests", type=POSITIVE, metavar="N", help="Read only the first N requests.")
-@click.option("--report", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE", help="Write an HTML page with a plot.")
+@click.option(
+    "--report",
+    type=click.Path(dir_okay=False, path_type=Path),
+    metavar="FILE",
+    help="Write an HTML page with a plot.",
+)
 @shared
 @pass_given
 def plan(
-    given: Given, trace: str, model: str, token_bytes: int | None, capacity: tuple[int, ...], policy: tuple[str, ...],
-    block_tokens: int | None, chunk_tokens: int | None, requests: int | None, report: Path | None,
-) -> None:  # fmt: skip
+    given: Given,
+    trace: str,
+    model: str,
+    token_bytes: int | None,
+    capacity: tuple[int, ...],
+    policy: tuple[str, ...],
+    block_tokens: int | None,
+    chunk_tokens: int | None,
+    requests: int | None,
+    report: Path | None,
+) -> None:
     """Estimate a trace's hit rate by capacity and policy.
 
-    TRACE is a JSON Lines file with the block hashes of each prompt (hash_ids). No cluster is needed.
+    TRACE is a JSON Lines file with the block hashes of each prompt (hash_ids). No cluster is
+    needed.
     """
     check_report(report)
     if token_bytes == 0:
@@ -48,15 +88,25 @@ def plan(
     found = in_time_order(read_trace(trace, requests, block_tokens or 0))
     block = found[0].block_tokens
     if not block:
-        raise TraceError(trace, 0, "cannot infer the tokens per hash from input_length: pass --block-tokens")
+        raise TraceError(
+            trace, 0, "cannot infer the tokens per hash from input_length: pass --block-tokens"
+        )
     chunk = chunk_tokens or -(-CHUNK_TOKENS // block) * block
     if chunk % block:
-        raise click.BadParameter(f"{chunk} is not a multiple of the trace's {block}-token blocks", param_hint="--chunk-tokens")
+        raise click.BadParameter(
+            f"{chunk} is not a multiple of the trace's {block}-token blocks",
+            param_hint="--chunk-tokens",
+        )
     if any(size < chunk * token_bytes for size in capacity):
-        raise click.BadParameter(f"must hold at least one chunk ({about_size(chunk * token_bytes)})", param_hint="--capacity")
+        raise click.BadParameter(
+            f"must hold at least one chunk ({about_size(chunk * token_bytes)})",
+            param_hint="--capacity",
+        )
     chains = [chain_of(request, chunk) for request in found]
     if not any(chains):
-        raise TraceError(trace, 0, f"no prompt fills a chunk of {chunk} tokens: lower --chunk-tokens")
+        raise TraceError(
+            trace, 0, f"no prompt fills a chunk of {chunk} tokens: lower --chunk-tokens"
+        )
     result = make_plan(chains, chunk, token_bytes, policy or (ADAPTIVE, "lru", "lfu"), capacity)
     table = [" ".join(f"{cell:>10}" for cell in row) for row in result.table()]
     given.data(asdict(result), lambda: [*result.summary(), "", *table])

@@ -1,4 +1,6 @@
-"""The root of the command line: its commands, and the one place where an error becomes a sentence and an exit code."""
+"""The root of the command line: its commands, and the one place where an error becomes a sentence
+and an exit code.
+"""
 
 from __future__ import annotations
 
@@ -10,36 +12,48 @@ from typing import Any, Final
 
 import click
 
-from .. import __version__
-from ..core.errors import InvariantViolation, PinfoldError
-from ..processes.serving import stdout_is_gone
-from ..transport.base import MisuseError
-from .shared import Given, code_of, reason_of, sentence_of, shared, tell_error
+from pinfold import __version__
+from pinfold.cli.common import Given, code_of, reason_of, sentence_of, shared, tell_error
+from pinfold.core.errors import InvariantViolation, PinfoldError
+from pinfold.processes.serving import stdout_is_gone
+from pinfold.transport.base import MisuseError
 
 MODULES: Final = {
     "serve": ("up", "directory", "node"),
     "data": ("put", "get", "stat", "ls", "locate"),
     "holds": ("pin", "unpin", "ref", "unref"),
     "moves": ("move", "evict", "replicate", "drain"),
-    "look": ("status", "top", "watch", "explain"),
+    "status": ("status", "top", "watch", "explain"),
     "doctor": ("doctor", "config"),
     "backups": ("backup", "restore", "move-metadata"),
     "migrate": ("migrate",),
     "keys": ("keys",),
     "limits": ("limits",),
-    "job": ("demo", "replay", "soak"),
+    "workloads": ("demo", "replay", "soak"),
     "plan": ("plan",),
-    "checks": ("check", "simulate", "history"),
+    "verify": ("check", "simulate", "history"),
     "learn": ("learn",),
 }
-"""Each module has COMMANDS, its click commands in this order. A module is imported when one of its commands is wanted."""
+"""Each module has COMMANDS, its click commands in this order. A module is imported when one of its
+commands is wanted.
+"""
 
 HEADINGS: Final = {
-    "serve": "Server", "data": "Data", "holds": "Pinning", "moves": "Placement", "look": "Monitoring",
-    "doctor": "Administration", "backups": "Administration", "keys": "Administration", "job": "Workload",
-    "plan": "Workload", "migrate": "Administration", "limits": "Administration",
-    "checks": "Verification", "learn": "Verification",
-}  # fmt: skip
+    "serve": "Server",
+    "data": "Data",
+    "holds": "Pinning",
+    "moves": "Placement",
+    "status": "Monitoring",
+    "doctor": "Administration",
+    "backups": "Administration",
+    "keys": "Administration",
+    "workloads": "Workload",
+    "plan": "Workload",
+    "migrate": "Administration",
+    "limits": "Administration",
+    "verify": "Verification",
+    "learn": "Verification",
+}
 """The section of `pinfold --help` that lists each module's commands."""
 
 HOMES: Final = {command: module for module, commands in MODULES.items() for command in commands}
@@ -54,10 +68,16 @@ class Lazy(click.Group):
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command:
         home = HOMES.get(cmd_name := cmd_name.lower())
         if home is None:
-            near = ["evict"] if cmd_name in ("purge", "delete", "rm") else get_close_matches(cmd_name, HOMES, 1)
+            near = (
+                ["evict"]
+                if cmd_name in ("purge", "delete", "rm")
+                else get_close_matches(cmd_name, HOMES, 1)
+            )
             hint = f"; did you mean {near[0]!r}?" if near else " (see 'pinfold --help')"
             raise click.UsageError(f"unknown command {cmd_name!r}{hint}", ctx)
-        commands: dict[str, click.Command] = {each.name or "": each for each in import_module(f".{home}", __package__).COMMANDS}
+        commands: dict[str, click.Command] = {
+            each.name or "": each for each in import_module(f".{home}", __package__).COMMANDS
+        }
         return commands[cmd_name]
 
     def sections(self, ctx: click.Context) -> dict[str, list[click.Command]]:
@@ -71,7 +91,12 @@ class Lazy(click.Group):
         width = max(map(len, HOMES))
         for heading, commands in self.sections(ctx).items():
             with formatter.section(f"{heading} Commands"):
-                formatter.write_dl([(f"{each.name:{width}}", each.get_short_help_str(sys.maxsize)) for each in commands])
+                formatter.write_dl(
+                    [
+                        (f"{each.name:{width}}", each.get_short_help_str(sys.maxsize))
+                        for each in commands
+                    ]
+                )
 
     def invoke(self, ctx: click.Context) -> Any:
         """Click itself would take a reader that has gone for a failure."""
@@ -82,7 +107,10 @@ class Lazy(click.Group):
             return 0
 
 
-@click.group(cls=Lazy, context_settings={"help_option_names": ["-h", "--help"], "token_normalize_func": str.lower})
+@click.group(
+    cls=Lazy,
+    context_settings={"help_option_names": ["-h", "--help"], "token_normalize_func": str.lower},
+)
 @click.version_option(__version__, message="%(version)s")
 @shared
 @click.pass_context
@@ -96,13 +124,20 @@ def run(arguments: Sequence[str] | None = None) -> int:
     given = Given()
     try:
         outcome: Any = root.main(
-            args=list(arguments) if arguments is not None else None, prog_name="pinfold", standalone_mode=False, obj=given
+            args=list(arguments) if arguments is not None else None,
+            prog_name="pinfold",
+            standalone_mode=False,
+            obj=given,
         )
         sys.stdout.flush()
     except click.exceptions.Exit as ending:
         return ending.exit_code
     except click.UsageError as error:
-        where = f" (see '{error.ctx.command_path} --help')" if error.ctx is not None and error.ctx.parent is not None else ""
+        where = (
+            f" (see '{error.ctx.command_path} --help')"
+            if error.ctx is not None and error.ctx.parent is not None
+            else ""
+        )
         return tell_error(given, " ".join(error.format_message().split()).rstrip(".") + where, 2)
     except click.ClickException as error:
         return tell_error(given, error.format_message(), error.exit_code)
@@ -117,6 +152,10 @@ def run(arguments: Sequence[str] | None = None) -> int:
         return 0
     except OSError as error:  # a disk that is full, a file that is not ours
         stdout_is_gone()
-        what = f"{error.filename}: {error.strerror}" if error.filename else str(error.strerror or error)
+        what = (
+            f"{error.filename}: {error.strerror}"
+            if error.filename
+            else str(error.strerror or error)
+        )
         return tell_error(given, what, 1, type(error).__name__)
     return outcome if isinstance(outcome, int) else 0

@@ -1,4 +1,7 @@
-"""`pinfold directory`, `pinfold node`: one process of a cluster. `pinfold up`: a whole one on this machine."""
+"""`pinfold directory`, `pinfold node`: one process of a cluster.
+
+`pinfold up`: a whole one on this machine.
+"""
 
 from __future__ import annotations
 
@@ -12,14 +15,14 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 from attrs import define, evolve, field
 
-from ..processes.serving import ProcessHost, guarded
-from ..settings.memory import why_too_large
-from ..settings.sources import ConfigError
-from .shared import ETCD, NODES, F, Given, pass_given, sets, shared
+from pinfold.cli.common import ETCD, NODES, F, Given, pass_given, sets, shared
+from pinfold.processes.serving import ProcessHost, guarded
+from pinfold.settings.memory import why_too_large
+from pinfold.settings.sources import ConfigError
 
 if TYPE_CHECKING:
-    from ..processes.cells import LocalCells
-    from ..processes.cluster import LocalCluster
+    from pinfold.processes.cells import LocalCells
+    from pinfold.processes.cluster import LocalCluster
 
 AGAIN_S: Final = 1.0
 """The pause before a member that has ended by itself is started again; it doubles each time."""
@@ -29,15 +32,25 @@ LASTING_S: Final = 60.0
 """A member that has run this long is no longer counted as one that keeps ending."""
 
 STORE = sets(
-    "stores", "--store", metavar="NAME=PATH[,CAPACITY][,zstd]", multiple=True,
+    "stores",
+    "--store",
+    metavar="NAME=PATH[,CAPACITY][,zstd]",
+    multiple=True,
     help="A shared store: a folder that all nodes can access, or s3://BUCKET/PREFIX.",
-)  # fmt: skip
+)
 METADATA = sets("directory.store", "--metadata", metavar="lmdb|memory")
 
 
 def _process_options(command: F) -> F:
-    ready = click.option("--ready-file", default="", metavar="FILE", help="Also write the readiness line to this file.")
-    parent = click.option("--parent-fd", default=-1, hidden=True, help="Exit when this pipe is closed.")
+    ready = click.option(
+        "--ready-file",
+        default="",
+        metavar="FILE",
+        help="Also write the readiness line to this file.",
+    )
+    parent = click.option(
+        "--parent-fd", default=-1, hidden=True, help="Exit when this pipe is closed."
+    )
     return STORE(ready(parent(command)))
 
 
@@ -56,12 +69,15 @@ def _process_options(command: F) -> F:
 def directory(given: Given, ready_file: str, parent_fd: int) -> int:
     """Run a directory (metadata server).
 
-    Serves until SIGTERM or Ctrl-C. Prints one JSON line when it is ready. With --etcd it is a standby until elected.
+    Serves until SIGTERM or Ctrl-C. Prints one JSON line when it is ready. With --etcd it is a
+    standby until elected.
     """
-    from ..processes.directory import main
+    from pinfold.processes.directory import main
 
     log = given.log("directory")
-    return guarded(log, lambda: main(given.config.settings, log, ready_file=ready_file, parent_fd=parent_fd))
+    return guarded(
+        log, lambda: main(given.config.settings, log, ready_file=ready_file, parent_fd=parent_fd)
+    )
 
 
 @click.command()
@@ -81,65 +97,118 @@ def node(given: Given, ready_file: str, parent_fd: int) -> int:
 
     Serves until SIGTERM or Ctrl-C. Prints one JSON line once it has registered with the directory.
     """
-    from ..processes.node import main
+    from pinfold.processes.node import main
 
     if not given.config.settings.node.name:
-        raise ConfigError("a node needs a name that is unique in the cluster: pass --name NAME, or set node.name")
+        raise ConfigError(
+            "a node needs a name that is unique in the cluster: pass --name NAME, or set node.name"
+        )
     log = given.log("node")
-    return guarded(log, lambda: main(given.config.settings, log, ready_file=ready_file, parent_fd=parent_fd))
+    return guarded(
+        log, lambda: main(given.config.settings, log, ready_file=ready_file, parent_fd=parent_fd)
+    )
 
 
 @click.command()
 @NODES
-@click.option("--cells", type=click.IntRange(1, 16), help="Run this many independent cells, each with --nodes nodes.")
-@click.option("--data", type=click.Path(path_type=Path), help="Data folder.  [default: a temporary folder]")
+@click.option(
+    "--cells",
+    type=click.IntRange(1, 16),
+    help="Run this many independent cells, each with --nodes nodes.",
+)
+@click.option(
+    "--data", type=click.Path(path_type=Path), help="Data folder.  [default: a temporary folder]"
+)
 @sets("directory.bind", "--bind", help="The directory's endpoint; a free port by default.")
-@sets("directory.metrics", "--metrics", metavar="HOST:PORT", help="Address for the cluster's /metrics, /livez and /readyz.")
+@sets(
+    "directory.metrics",
+    "--metrics",
+    metavar="HOST:PORT",
+    help="Address for the cluster's /metrics, /livez and /readyz.",
+)
 @METADATA
 @sets("node.dram", "--dram", metavar="SIZE")
 @sets("node.ssd", "--ssd", metavar="SIZE")
 @STORE
-@click.option("--directories", type=click.IntRange(1, 9), default=1, help="Directories to run: a leader and its standbys.")
-@sets("etcd.endpoints", "--etcd", metavar="local|URL,...", help="Keep the metadata in etcd. `local` starts the etcd on PATH.")
-@click.option("--keys", is_flag=True, help="Enable authentication and create an access key for each process.")
+@click.option(
+    "--directories",
+    type=click.IntRange(1, 9),
+    default=1,
+    help="Directories to run: a leader and its standbys.",
+)
+@sets(
+    "etcd.endpoints",
+    "--etcd",
+    metavar="local|URL,...",
+    help="Keep the metadata in etcd. `local` starts the etcd on PATH.",
+)
+@click.option(
+    "--keys", is_flag=True, help="Enable authentication and create an access key for each process."
+)
 @click.option("--parent-fd", default=-1, hidden=True)
 @shared
 @pass_given
 def up(
-    given: Given, nodes: tuple[str, ...], data: Path | None, keys: bool, parent_fd: int, directories: int, cells: int | None
+    given: Given,
+    nodes: tuple[str, ...],
+    data: Path | None,
+    keys: bool,
+    parent_fd: int,
+    directories: int,
+    cells: int | None,
 ) -> int:
     """Run a local cluster.
 
-    Starts a directory, nodes and a shared store, and runs until Ctrl-C. Processes that exit are restarted.
+    Starts a directory, nodes and a shared store, and runs until Ctrl-C. Processes that exit are
+    restarted.
     """
-    from ..processes.cells import LocalCells
-    from ..processes.cluster import ClusterOptions, LocalCluster
+    from pinfold.processes.cells import LocalCells
+    from pinfold.processes.cluster import ClusterOptions, LocalCluster
 
     config = given.config
     if why := why_too_large(config.settings.node.dram_bytes, len(nodes) * (cells or 1)):
         raise click.UsageError(why)
     if config.settings.directory.shards > 1:
-        raise click.UsageError("nodes cannot be shared between shards: pass --cells N instead of directory.shards")
+        raise click.UsageError(
+            "nodes cannot be shared between shards: pass --cells N instead of directory.shards"
+        )
     if data and (data / ("directory" if cells else "c1/directory")).exists():
-        raise click.UsageError(f"{data} was created {'without' if cells else 'with'} --cells: do the same, or change --data")
+        raise click.UsageError(
+            f"{data} was created {'without' if cells else 'with'} --cells: do the same, or change "
+            "--data"
+        )
     log = given.log("up")
     chosen = config.origins["directory.bind"] != "default"
-    options = ClusterOptions(nodes=nodes, data=data, endpoint=config.settings.directory.bind if chosen else "", keys=keys)
-    options = evolve(options, directories=directories, etcd_members=int(config.settings.etcd.endpoints == ("local",)))
+    options = ClusterOptions(
+        nodes=nodes, data=data, endpoint=config.settings.directory.bind if chosen else "", keys=keys
+    )
+    options = evolve(
+        options,
+        directories=directories,
+        etcd_members=int(config.settings.etcd.endpoints == ("local",)),
+    )
     with ProcessHost(parent_fd) as ending:
         cluster = LocalCells(cells, options, config) if cells else LocalCluster(options, config)
         with ExitStack() as stack:
             url = ""
             if config.settings.directory.metrics:
-                from ..metrics.page import Page
+                from pinfold.metrics.endpoint import Page
 
-                url = stack.enter_context(Page(config.settings.directory.metrics, cluster.figures)).url
+                url = stack.enter_context(
+                    Page(config.settings.directory.metrics, cluster.figures)
+                ).url
             stack.enter_context(cluster)
             parts = cluster.cells if isinstance(cluster, LocalCells) else {"": cluster}
             document = _document(cluster, parts) | {"metrics": url}
             given.data(document, lambda: _lines(document))
             log.info("serving", peer=cluster.endpoint, data=str(cluster.data))
-            code = _stay([Keeper(one, (log.bind(cell=name) if name else log).error) for name, one in parts.items()], ending)
+            code = _stay(
+                [
+                    Keeper(one, (log.bind(cell=name) if name else log).error)
+                    for name, one in parts.items()
+                ],
+                ending,
+            )
         if code == 0:
             log.info("stopping", reason=ending.reason)
         return code
@@ -147,8 +216,14 @@ def up(
 
 def _document(cluster: LocalCluster | LocalCells, parts: dict[str, LocalCluster]) -> dict[str, Any]:
     def members(kind: str) -> dict[str, Any]:
-        found = {f"{cell}/{name}".lstrip("/"): one for cell, part in parts.items() for name, one in getattr(part, kind).items()}
-        return {name: {"pid": member.pid, "endpoint": member.endpoint} for name, member in found.items()}
+        found = {
+            f"{cell}/{name}".lstrip("/"): one
+            for cell, part in parts.items()
+            for name, one in getattr(part, kind).items()
+        }
+        return {
+            name: {"pid": member.pid, "endpoint": member.endpoint} for name, member in found.items()
+        }
 
     return {
         "ready": "cluster",
@@ -169,12 +244,20 @@ def _lines(document: dict[str, Any]) -> list[str]:
         f"use it     pinfold {_how(document)} status",
         f"config     {document['config']}",
         *([f"metrics    {document['metrics']}/metrics"] if document["metrics"] else []),
-        *([f"new keys   pinfold keys new {document['keys']} --role client:TENANT"] if document["keys"] else []),
+        *(
+            [f"new keys   pinfold keys new {document['keys']} --role client:TENANT"]
+            if document["keys"]
+            else []
+        ),
     ]
 
 
 def _how(document: dict[str, Any]) -> str:
-    return f"--config {document['config']}" if document["keys"] else f"--endpoints {document['endpoint']}"
+    return (
+        f"--config {document['config']}"
+        if document["keys"]
+        else f"--endpoints {document['endpoint']}"
+    )
 
 
 @define
@@ -201,7 +284,11 @@ class Keeper:
                 life.ends = life.ends + 1 if now_s - life.began_s < LASTING_S else 1
                 pause_s = AGAIN_S * 2 ** (life.ends - 1)
                 life.again_s = now_s + pause_s
-                said = {"node": member.name, "exit_code": member.exit_code, "log": member.last_words()}
+                said = {
+                    "node": member.name,
+                    "exit_code": member.exit_code,
+                    "log": member.last_words(),
+                }
                 if life.ends > AGAIN_MAX:
                     self.tell("a cluster process keeps exiting", **said)
                     return False

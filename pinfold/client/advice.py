@@ -13,9 +13,9 @@ from typing import Final, cast
 
 from attrs import define
 
-from ..core.answers import Located
-from ..core.chance import splitmix64
-from ..core.ids import GroupId, Tier
+from pinfold.core.answers import Located
+from pinfold.core.ids import GroupId, Tier
+from pinfold.core.prng import splitmix64
 
 Place = tuple[str, Tier]
 Stored = Mapping[GroupId, Place | frozenset[Place]]
@@ -24,9 +24,13 @@ Stored = Mapping[GroupId, Place | frozenset[Place]]
 
 @define(frozen=True)
 class Worker:
-    """An inference worker. `node` is the pinfold node on its host, `has` the groups in the engine's own device cache, and
-    `waiting_ms` its queueing delay. `cell` is its home cell, and `token_ms` its time per decoded token. `hbm_bytes` is its GPU
-    memory for KV, of which `free_hbm_bytes` is available; None means unknown."""
+    """An inference worker.
+
+    `node` is the pinfold node on its host, `has` the groups in the engine's own device cache, and
+    `waiting_ms` its queueing delay. `cell` is its home cell, and `token_ms` its time per decoded
+    token. `hbm_bytes` is its GPU memory for KV, of which `free_hbm_bytes` is available; None means
+    unknown.
+    """
 
     name: str
     node: str = ""
@@ -46,9 +50,11 @@ class Worker:
 
 @define(frozen=True)
 class Costs:
-    """Time per group, in ms, to compute it or to load it from local memory, remote memory or disk. Only the ratios matter. The
-    defaults assume 256 tokens of an 8B model on one GPU. `other_cell` is added to a load from another cell. `group_tokens` and
-    `token_bytes` determine how much GPU memory a request needs."""
+    """Time per group, in ms, to compute it or to load it from local memory, remote memory or disk.
+    Only the ratios matter. The defaults assume 256 tokens of an 8B model on one GPU. `other_cell`
+    is added to a load from another cell. `group_tokens` and `token_bytes` determine how much GPU
+    memory a request needs.
+    """
 
     compute: float = 30.0
     near: float = 1.5
@@ -64,10 +70,12 @@ COSTS: Final = Costs()
 
 @define(frozen=True)
 class Advice:
-    """The estimated cost of a request on `worker`. `computed` is the number of groups that it would have to compute.
+    """The estimated cost of a request on `worker`. `computed` is the number of groups that it would
+    have to compute.
 
-    `action` is "run", "move" (the request from its current worker to this one), "smaller_batch" (first free `short_bytes` of GPU
-    memory there), or "refuse" (the context does not fit even alone).
+    `action` is "run", "move" (the request from its current worker to this one), "smaller_batch"
+    (first free `short_bytes` of GPU memory there), or "refuse" (the context does not fit even
+    alone).
     """
 
     worker: str
@@ -99,20 +107,31 @@ def where(located: Located) -> Stored:
     places: dict[GroupId, set[Place]] = {}
     for route in located.routes:
         places.setdefault(route.group, set()).add((route.node, route.tier))
-    return {group: frozenset(found) if len(found) > 1 else found.pop() for group, found in places.items()}
+    return {
+        group: frozenset(found) if len(found) > 1 else found.pop()
+        for group, found in places.items()
+    }
 
 
 def advise(
-    groups: Sequence[GroupId], workers: Sequence[Worker], stored: Stored, *, policy: str = "cost", costs: Costs = COSTS,
-    number: int = 0, decode_tokens: int = 0, current: str = "",
-) -> list[Advice]:  # fmt: skip
+    groups: Sequence[GroupId],
+    workers: Sequence[Worker],
+    stored: Stored,
+    *,
+    policy: str = "cost",
+    costs: Costs = COSTS,
+    number: int = 0,
+    decode_tokens: int = 0,
+    current: str = "",
+) -> list[Advice]:
     """Rank workers, best first, for a request whose prompt is the prefix chain `groups`.
 
-    `decode_tokens` is the expected output length, and `current` the worker that has the request now, which wins ties. Under
-    every policy, workers with enough GPU memory come first.
+    `decode_tokens` is the expected output length, and `current` the worker that has the request
+    now, which wins ties. Under every policy, workers with enough GPU memory come first.
 
-    Increment `number` with each request so that ties rotate. The `power_of_two` policy compares only two workers, which suits
-    several schedulers that share stale load figures. Raises ValueError for a policy that is not in `POLICIES`.
+    Increment `number` with each request so that ties rotate. The `power_of_two` policy compares
+    only two workers, which suits several schedulers that share stale load figures. Raises
+    ValueError for a policy that is not in `POLICIES`.
     """
     if policy not in POLICIES:
         raise ValueError(f"unknown policy {policy!r}: choose one of {', '.join(POLICIES)}")
@@ -129,7 +148,10 @@ def advise(
     if policy == "power_of_two":
         number = splitmix64(number)
     at = number % len(workers)
-    found = [_at(worker, groups, stored, costs, decode_tokens, current) for worker in (*workers[at:], *workers[:at])]
+    found = [
+        _at(worker, groups, stored, costs, decode_tokens, current)
+        for worker in (*workers[at:], *workers[:at])
+    ]
     if policy == "power_of_two" and len(found) > 2:
         other = found.pop(1 + (number >> 32) % (len(found) - 1))
         found = [*sorted([found[0], other], key=order), *sorted(found[1:], key=order)]
@@ -144,25 +166,52 @@ def _load_ms(worker: Worker, place: Place, costs: Costs) -> float:
     is_foreign = bool(cell) and (worker.cell or named or cell).lower() != cell
     if place[1] not in (Tier.HBM, Tier.DRAM):
         return costs.disk + is_foreign * costs.other_cell
-    return costs.near if node and node == own and not is_foreign else costs.far + is_foreign * costs.other_cell
+    return (
+        costs.near
+        if node and node == own and not is_foreign
+        else costs.far + is_foreign * costs.other_cell
+    )
 
 
-def _at(worker: Worker, groups: Sequence[GroupId], stored: Stored, costs: Costs, decode_tokens: int, current: str) -> Advice:
+def _at(
+    worker: Worker,
+    groups: Sequence[GroupId],
+    stored: Stored,
+    costs: Costs,
+    decode_tokens: int,
+    current: str,
+) -> Advice:
     """K/V of tokens are of use only with those of all tokens before them."""
     move_ms, there, resident = 0.0, 0, 0
     for group in groups:
         if group in worker.has:
             resident += 1
         elif places := stored.get(group):
-            move_ms += min(_load_ms(worker, place, costs) for place in (places if isinstance(places, frozenset) else [places]))
+            move_ms += min(
+                _load_ms(worker, place, costs)
+                for place in (places if isinstance(places, frozenset) else [places])
+            )
         else:
             break
         there += 1
     left, group_bytes = len(groups) - there, costs.group_tokens * costs.token_bytes
     total_bytes = len(groups) * group_bytes + decode_tokens * costs.token_bytes
-    short = 0 if worker.free_hbm_bytes is None else max(0, total_bytes - resident * group_bytes - worker.free_hbm_bytes)
+    short = (
+        0
+        if worker.free_hbm_bytes is None
+        else max(0, total_bytes - resident * group_bytes - worker.free_hbm_bytes)
+    )
     action = "smaller_batch" if short else "run" if current in ("", worker.name) else "move"
     if worker.hbm_bytes is not None and total_bytes > worker.hbm_bytes:
         action = "refuse"
     decode_ms = decode_tokens * worker.token_ms
-    return Advice(worker.name, worker.waiting_ms, move_ms, left * costs.compute, left, decode_ms, action, short)
+    return Advice(
+        worker.name,
+        worker.waiting_ms,
+        move_ms,
+        left * costs.compute,
+        left,
+        decode_ms,
+        action,
+        short,
+    )

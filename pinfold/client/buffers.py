@@ -1,4 +1,6 @@
-"""Blocks in the caller's memory: buffers, arrays and tensors with any strides, or tuples of them such as (K, V)."""
+"""Blocks in the caller's memory: buffers, arrays and tensors with any strides, or tuples of them
+such as (K, V).
+"""
 
 from __future__ import annotations
 
@@ -8,8 +10,8 @@ from itertools import accumulate, pairwise
 from math import prod
 from typing import Any
 
-from ..core.ids import Layout
-from ..transport.landing import land
+from pinfold.core.ids import Layout
+from pinfold.transport.buffers import land
 
 Buffer = bytes | bytearray | memoryview
 """The bytes of one block."""
@@ -18,25 +20,32 @@ MERE_BYTES = "uint8"
 
 
 def is_tensor(block: Any) -> bool:
-    kind = getattr(sys.modules.get("torch"), "Tensor", None)  # without torch loaded there are no tensors
+    # Without torch loaded there are no tensors.
+    kind = getattr(sys.modules.get("torch"), "Tensor", None)
     return kind is not None and isinstance(block, kind)
 
 
 def _tensors() -> Any:
-    from ..backends import tensors
+    from pinfold.backends import tensors
 
     return tensors
 
 
 class Block:
-    """One of the caller's blocks. Its bytes are those of its `parts` in order, each in C order. `view` is the caller's own
-    memory if it already has that form."""
+    """One of the caller's blocks.
+
+    Its bytes are those of its `parts` in order, each in C order. `view` is the caller's own memory
+    if it already has that form.
+    """
 
     def __init__(self, given: Any, index: int) -> None:
         self.name = f"block {index}"
         is_tuple = isinstance(given, tuple | list)
         self.parts: tuple[Any, ...] = tuple(given) if is_tuple else (given,)
-        if is_tuple and len({(is_tensor(part), getattr(part, "dtype", None)) for part in self.parts}) != 1:
+        if (
+            is_tuple
+            and len({(is_tensor(part), getattr(part, "dtype", None)) for part in self.parts}) != 1
+        ):
             raise ValueError(f"the parts of {self.name} must be tensors or arrays of one dtype")
         first = self.parts[0]
         self.is_torch = is_tensor(first)
@@ -44,7 +53,9 @@ class Block:
         if self.is_torch:
             tensors = _tensors()
             if not all(map(tensors.is_dense, self.parts)):
-                raise ValueError(f"{self.name} is a sparse, nested, quantized or meta tensor: pass a dense one")
+                raise ValueError(
+                    f"{self.name} is a sparse, nested, quantized or meta tensor: pass a dense one"
+                )
             self.size: int = sum([part.nbytes for part in self.parts])
             self.view = None if is_tuple else tensors.in_place(first)
         else:
@@ -61,20 +72,32 @@ class Block:
             self.shape = (len(shapes), *shapes[0]) if len(set(shapes)) == 1 else tuple(shapes)
 
     def check(self, layout: Layout, *, is_target: bool = False, holds: int = 0) -> None:
-        """Raise ValueError if this contradicts `layout`. `holds` is the number of blocks, if this one buffer takes them all."""
+        """Raise ValueError if this contradicts `layout`.
+
+        `holds` is the number of blocks, if this one buffer takes them all.
+        """
         shape, wanted = self.shape, layout.shape
-        if self.dtype == MERE_BYTES and not (is_target and layout.dtype == MERE_BYTES and len(shape) > 1):
+        if self.dtype == MERE_BYTES and not (
+            is_target and layout.dtype == MERE_BYTES and len(shape) > 1
+        ):
             return  # raw bytes fit any layout
         if self.dtype != layout.dtype:
             raise ValueError(
-                f"{self.name} has dtype {self.dtype}, but the key's layout specifies {layout.dtype}: use "
-                f"Layout({self.dtype!r}, {shape}) in the key, or pass raw bytes"
+                f"{self.name} has dtype {self.dtype}, but the key's layout specifies "
+                f"{layout.dtype}: use Layout({self.dtype!r}, {shape}) in the key, or pass raw "
+                "bytes"
             )
         if not wanted or shape == wanted or (is_target and len(shape) == 1):
             return
-        if holds and (shape[-len(wanted) :] == wanted or shape in ((holds, prod(wanted)), (holds * wanted[0], *wanted[1:]))):
+        if holds and (
+            shape[-len(wanted) :] == wanted
+            or shape in ((holds, prod(wanted)), (holds * wanted[0], *wanted[1:]))
+        ):
             return
-        raise ValueError(f"{'the buffer' if holds else self.name} has shape {shape}, but the key's layout specifies {wanted}")
+        raise ValueError(
+            f"{'the buffer' if holds else self.name} has shape {shape}, but the key's layout "
+            f"specifies {wanted}"
+        )
 
     def check_writable(self) -> None:
         for part in self.parts:
@@ -83,11 +106,17 @@ class Block:
             if self.view is not None:
                 continue
             if not hasattr(part, "dtype"):
-                raise ValueError(f"{self.name} is not C-contiguous: only tensors and arrays may be strided or in parts")
+                raise ValueError(
+                    f"{self.name} is not C-contiguous: only tensors and arrays may be strided or "
+                    "in parts"
+                )
             strides, reach = (part.stride(), 1) if self.is_torch else (part.strides, part.itemsize)
             for stride, length in sorted(zip(map(abs, strides), part.shape, strict=True)):
                 if length > 1 and stride < reach:
-                    raise ValueError(f"elements of {self.name} may share memory, as in an expanded view: it cannot be filled")
+                    raise ValueError(
+                        f"elements of {self.name} may share memory, as in an expanded view: it "
+                        "cannot be filled"
+                    )
                 reach += stride * (length - 1)
 
 
@@ -99,7 +128,10 @@ def sources(blocks: Sequence[Any], layout: Layout) -> list[Block]:
 
 
 def buffers_of(blocks: Sequence[Any], layout: Layout) -> tuple[Buffer, ...]:
-    """The bytes of each block. Contiguous host memory is not copied. Raises ValueError for a block that contradicts `layout`."""
+    """The bytes of each block.
+
+    Contiguous host memory is not copied. Raises ValueError for a block that contradicts `layout`.
+    """
     found: list[Any] = list(blocks)
     staged = {}
     for index, given in enumerate(found):
@@ -113,19 +145,26 @@ def buffers_of(blocks: Sequence[Any], layout: Layout) -> tuple[Buffer, ...]:
             staged[index] = block.parts
         else:
             found[index] = b"".join([memoryview(part).tobytes() for part in block.parts])
-    for index, view in zip(staged, _tensors().download(list(staged.values())) if staged else (), strict=True):
+    for index, view in zip(
+        staged, _tensors().download(list(staged.values())) if staged else (), strict=True
+    ):
         found[index] = view
     return tuple(found)
 
 
 class Target:
-    """The destination of a read: one buffer for all blocks, or a list with one per block. Strided and device memory is written
-    from staging memory, after verification. Create it in the caller's thread."""
+    """The destination of a read: one buffer for all blocks, or a list with one per block.
+
+    Strided and device memory is written from staging memory, after verification. Create it in the
+    caller's thread.
+    """
 
     def __init__(self, given: Any, layout: Layout | None, blocks: int = 1) -> None:
         """Raises ValueError for a buffer that cannot be written or that contradicts `layout`."""
         self.is_list = isinstance(given, list | tuple)
-        self.blocks = [Block(each, index) for index, each in enumerate(given if self.is_list else [given])]
+        self.blocks = [
+            Block(each, index) for index, each in enumerate(given if self.is_list else [given])
+        ]
         self._has_shape = layout is not None and bool(layout.shape)
         for block in self.blocks:
             if layout is not None:
@@ -135,7 +174,9 @@ class Target:
         late = [part for block in self._late for part in block.parts]
         self.streams: Any = _tensors().Streams(late) if late else None
         self.is_staged = bool(late)
-        """Whether results omit `data`. Views would keep the staging memory from being reused for the next group."""
+        """Whether results omit `data`. Views would keep the staging memory from being reused for
+        the next group.
+        """
         self.is_on_device = not all(part.is_cpu for part in late)
         self._staged: dict[Block, Any] = {}
 
@@ -143,24 +184,35 @@ class Target:
         """Why blocks of these sizes do not fit, or ""."""
         if self.is_list:
             if len(sizes) != len(self.blocks):
-                return f"the group has {len(sizes)} blocks, but {len(self.blocks)} buffers were given"
+                return (
+                    f"the group has {len(sizes)} blocks, but {len(self.blocks)} buffers were given"
+                )
             for size, block in zip(sizes, self.blocks, strict=True):
                 if size != block.size:
                     return f"{block.name} has {size} bytes, but its buffer has {block.size}"
             return ""
         total, (whole,) = sum(sizes), self.blocks
-        is_contiguous = whole.view is not None or (whole.is_torch and whole.parts[0].is_contiguous())
-        may_be_larger = is_contiguous and (self._has_shape or len(whole.shape) < 2 or whole.dtype == MERE_BYTES)
+        is_contiguous = whole.view is not None or (
+            whole.is_torch and whole.parts[0].is_contiguous()
+        )
+        may_be_larger = is_contiguous and (
+            self._has_shape or len(whole.shape) < 2 or whole.dtype == MERE_BYTES
+        )
         if total == whole.size or (total < whole.size and may_be_larger):
             return ""
         return f"the group has {total} bytes, but the buffer has {whole.size}"
 
     def land(self, blocks: Sequence[Sequence[Buffer]]) -> tuple[memoryview, ...]:
-        """Copy blocks, each given in pieces, to the target or its staging memory. Returns views of the copies."""
+        """Copy blocks, each given in pieces, to the target or its staging memory.
+
+        Returns views of the copies.
+        """
         sizes = [sum(map(len, pieces)) for pieces in blocks]
         if self._late:
             wanted = [block.size for block in self._late] if self.is_list else [sum(sizes)]
-            self._staged = dict(zip(self._late, _tensors().stage(self.streams, wanted), strict=True))
+            self._staged = dict(
+                zip(self._late, _tensors().stage(self.streams, wanted), strict=True)
+            )
         views = list(map(self._room, self.blocks))
         if self.is_list:
             for pieces, view in zip(blocks, views, strict=True):

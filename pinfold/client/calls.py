@@ -1,4 +1,6 @@
-"""What each call of a connection asks the client machine, and what the caller gets: shared by the sync and the async face."""
+"""What each call of a connection asks the client machine, and what the caller gets: shared by the
+sync and the async face.
+"""
 
 from __future__ import annotations
 
@@ -8,18 +10,42 @@ from typing import Any, Generic, TypeVar
 
 from attrs import define
 
-from ..backends.checksums import checksums
-from ..core import answers as a
-from ..core import commands as c
-from ..core.client.calls import Ask, AskNode, Do, Failed, GetGroup, GotGroup, Op, PutDone, PutGroup, ReadRoute
-from ..core.errors import Refusal
-from ..core.evolve import evolve
-from ..core.ids import COPIES_MAX, NO_COPY, CopyId, GroupId, HoldId, Key, MovePolicy, NodeName, Peer, SessionId, Tier, group_id
-from ..core.requests import NodeStat, NodeStatus
-from ..settings.units import parse_rate, parse_size_bytes
-from .buffers import Target
-from .device import LocalDevice, choose_checksum, payload
-from .loop import CallFailed
+from pinfold.backends.checksums import checksums
+from pinfold.client.buffers import Target
+from pinfold.client.device import LocalDevice, choose_checksum, payload
+from pinfold.client.loop import CallFailed
+from pinfold.core import answers as a
+from pinfold.core import commands as c
+from pinfold.core.client.calls import (
+    Ask,
+    AskNode,
+    Do,
+    Failed,
+    GetGroup,
+    GotGroup,
+    Op,
+    PutDone,
+    PutGroup,
+    ReadRoute,
+)
+from pinfold.core.errors import Refusal
+from pinfold.core.evolve import evolve
+from pinfold.core.ids import (
+    COPIES_MAX,
+    NO_COPY,
+    CopyId,
+    GroupId,
+    HoldId,
+    Key,
+    MovePolicy,
+    NodeName,
+    Peer,
+    SessionId,
+    Tier,
+    group_id,
+)
+from pinfold.core.requests import NodeStat, NodeStatus
+from pinfold.settings.units import parse_rate, parse_size_bytes
 
 T = TypeVar("T")
 Group = Key | GroupId | bytes
@@ -36,8 +62,10 @@ class AskEveryCell(Ask):
 
 @define
 class Request(Generic[T]):
-    """One operation, and `finish`, which turns its value into the caller's result. `heavy`: `finish` looks at bytes. `target`:
-    where what is read goes."""
+    """One operation, and `finish`, which turns its value into the caller's result.
+
+    `heavy`: `finish` looks at bytes. `target`: where what is read goes.
+    """
 
     op: Op
     finish: Callable[[Any], T]
@@ -58,7 +86,9 @@ def id_of(group: Group) -> GroupId:
 
 
 def _as(kind: type[T]) -> Callable[[Any], T]:
-    """The directory and the machine have checked that an answer fits its question; this says so to the type checker."""
+    """The directory and the machine have checked that an answer fits its question; this says so to
+    the type checker.
+    """
 
     def finish(value: Any) -> T:
         if not isinstance(value, kind):
@@ -76,14 +106,27 @@ def ask(query: c.Query, kind: type[T]) -> Request[T]:
     return Request(Ask(query), _as(kind))
 
 
-# ---- bytes -----------------------------------------------------------------------------------------------------
+# ---- bytes
 
 
 def put(
-    key: Key, blocks: Sequence[Any], *, node: str = "", tier: Tier = Tier.DRAM, request: str = "", sequence: str = "",
-    keep_pin: bool = False, block_ids: Sequence[str] = (), parent: Group | None = None, priority: int = 0,
-    recompute_cost: int = 0, ttl_ms: int = 0, checksum: str = "", copies: int = 1, device: LocalDevice | None = None,
-) -> Request[PutDone]:  # fmt: skip
+    key: Key,
+    blocks: Sequence[Any],
+    *,
+    node: str = "",
+    tier: Tier = Tier.DRAM,
+    request: str = "",
+    sequence: str = "",
+    keep_pin: bool = False,
+    block_ids: Sequence[str] = (),
+    parent: Group | None = None,
+    priority: int = 0,
+    recompute_cost: int = 0,
+    ttl_ms: int = 0,
+    checksum: str = "",
+    copies: int = 1,
+    device: LocalDevice | None = None,
+) -> Request[PutDone]:
     if not isinstance(key, Key):
         raise TypeError(f"a put requires a `pinfold.Key`, got {key!r}")
     if not 1 <= index(copies) <= COPIES_MAX:
@@ -95,27 +138,51 @@ def put(
         raise ValueError(f"the key specifies {key.blocks} blocks, but {len(data)} were given")
     sizes = tuple(len(buffer) for buffer in data)
     spec = c.Spec(
-        group, key, sizes, tuple(block_ids), request, sequence,
-        None if parent is None else id_of(parent), priority, recompute_cost, ttl_ms, checksum,
-    )  # fmt: skip
-    return Request(PutGroup(spec, sums, data, NodeName(node), tier, request, keep_pin, copies=index(copies)), _as(PutDone))
+        group,
+        key,
+        sizes,
+        tuple(block_ids),
+        request,
+        sequence,
+        None if parent is None else id_of(parent),
+        priority,
+        recompute_cost,
+        ttl_ms,
+        checksum,
+    )
+    return Request(
+        PutGroup(spec, sums, data, NodeName(node), tier, request, keep_pin, copies=index(copies)),
+        _as(PutDone),
+    )
 
 
 def get(
-    group: Group, *, policy: MovePolicy = MovePolicy.SOURCE, near: str = "", blocks: Sequence[int] = (), request: str = "",
+    group: Group,
+    *,
+    policy: MovePolicy = MovePolicy.SOURCE,
+    near: str = "",
+    blocks: Sequence[int] = (),
+    request: str = "",
     keep_pin: bool = False,
-) -> Request[GotGroup]:  # fmt: skip
+) -> Request[GotGroup]:
     """Raises TypeError for a `near` that is no name: the machine sorts its questions by it."""
     if not isinstance(near, str):
         raise TypeError(f"`near` must be the name of one node, got {near!r}")
-    wanted = GetGroup(id_of(group), policy, NodeName(near), tuple(map(index, blocks)), request, keep_pin)
+    wanted = GetGroup(
+        id_of(group), policy, NodeName(near), tuple(map(index, blocks)), request, keep_pin
+    )
     return Request(wanted, verified, heavy=True)
 
 
 def limits(
-    tenant: str, read: float | str | None, write: float | str | None, requests: int | None, priority: str | None,
-    quota: float | str | None, records: int | None,
-) -> c.SetLimits:  # fmt: skip
+    tenant: str,
+    read: float | str | None,
+    write: float | str | None,
+    requests: int | None,
+    priority: str | None,
+    quota: float | str | None,
+    records: int | None,
+) -> c.SetLimits:
     """Sizes and rates are whole numbers or text with a unit. Raises ValueError."""
 
     def whole(value: float | str | None, parse: Callable[[str], int] = int) -> int | None:
@@ -130,8 +197,14 @@ def limits(
 
 
 def get_into(group: Group, buffer: Any, near: str) -> Request[GotGroup]:
-    """As `get`; the verified blocks are copied into `buffer` (`Target`), and `data` are views of it."""
-    target = Target(buffer, group.layout, group.blocks) if isinstance(group, Key) else Target(buffer, None)
+    """As `get`; the verified blocks are copied into `buffer` (`Target`), and `data` are views of
+    it.
+    """
+    target = (
+        Target(buffer, group.layout, group.blocks)
+        if isinstance(group, Key)
+        else Target(buffer, None)
+    )
     request = get(group, near=near)
 
     def finish(value: Any) -> GotGroup:
@@ -154,13 +227,18 @@ def read(route: a.Route, blocks: Sequence[int]) -> Request[GotGroup]:
 
 
 def stale_view(got: GotGroup) -> CallFailed:
-    refusal = Refusal("StaleCopy", f"{got.route.copy} left the memory of {got.route.node} while the view was open")
+    refusal = Refusal(
+        "StaleCopy", f"{got.route.copy} left the memory of {got.route.node} while the view was open"
+    )
     return CallFailed(Failed(refusal, definite=True))
 
 
 def verified(value: Any) -> GotGroup:
-    """The group, with each block compared with its checksum. If all blocks were read, the machine has compared the checksums with
-    the record's manifest hash (BYTES-1). Raises CallFailed (`Corrupt`), TierRefused (a checksum unknown here)."""
+    """The group, with each block compared with its checksum.
+
+    If all blocks were read, the machine has compared the checksums with the record's manifest hash
+    (BYTES-1). Raises CallFailed (`Corrupt`), TierRefused (a checksum unknown here).
+    """
     got = _as(GotGroup)(value)
     sums = checksums(got.checksum, got.data) if got.data else ()  # payloads may be left out
     for block, actual, expected in zip(got.blocks, sums, got.checksums, strict=False):
@@ -170,10 +248,12 @@ def verified(value: Any) -> GotGroup:
     return got
 
 
-# ---- the rest --------------------------------------------------------------------------------------------------
+# ---- the rest
 
 
-def pin(group: Group, copy: CopyId, policy: MovePolicy, request: str, near: str) -> Request[a.Pinned]:
+def pin(
+    group: Group, copy: CopyId, policy: MovePolicy, request: str, near: str
+) -> Request[a.Pinned]:
     return do(c.Pin(id_of(group), copy, policy, request, NodeName(near)), a.Pinned)
 
 
@@ -194,17 +274,30 @@ def locate_many(groups: Sequence[Group], near: str) -> Request[list[a.Route | a.
 
 
 def locate(groups: Sequence[Group], prefix: bool, touch: bool, near: str) -> Request[a.Located]:
-    return ask(c.Locate(NOBODY, "", tuple(map(id_of, groups)), prefix, touch, NodeName(near)), a.Located)
+    return ask(
+        c.Locate(NOBODY, "", tuple(map(id_of, groups)), prefix, touch, NodeName(near)), a.Located
+    )
 
 
-def await_(want: str, *, group: Group = b"", copy: CopyId = NO_COPY, node: str = "") -> Request[a.Awaited]:
+def await_(
+    want: str, *, group: Group = b"", copy: CopyId = NO_COPY, node: str = ""
+) -> Request[a.Awaited]:
     return ask(c.Await(NOBODY, "", want, id_of(group), copy, NodeName(node)), a.Awaited)
 
 
 def list_groups(
-    after: Group, limit: int, tenant: str, model: str, node: str, request: str, block: str, revision: str = ""
+    after: Group,
+    limit: int,
+    tenant: str,
+    model: str,
+    node: str,
+    request: str,
+    block: str,
+    revision: str = "",
 ) -> Request[a.Listed]:
-    query = c.ListGroups(NOBODY, "", id_of(after), limit, tenant, model, NodeName(node), request, block, revision)
+    query = c.ListGroups(
+        NOBODY, "", id_of(after), limit, tenant, model, NodeName(node), request, block, revision
+    )
     return ask(query, a.Listed)
 
 
@@ -215,7 +308,9 @@ def explain(body: c.Body) -> Request[a.Explained]:
 def node_status(address: str) -> Request[NodeStatus]:
     """Raises TypeError for what names no node."""
     if not isinstance(address, str):
-        raise TypeError(f"expected a node address from `status`, got {address!r}; for a group, use `describe`")
+        raise TypeError(
+            f"expected a node address from `status`, got {address!r}; for a group, use `describe`"
+        )
     return Request(AskNode(Peer(address), NodeStat(NOBODY, "")), _as(NodeStatus))
 
 

@@ -1,6 +1,7 @@
 """Requests for prefix chains and batches, shared by the sync and the asyncio client.
 
-A chain is the keys of a prompt's chunks, in order. An engine can use it only up to its first missing chunk.
+A chain is the keys of a prompt's chunks, in order. An engine can use it only up to its first
+missing chunk.
 """
 
 from __future__ import annotations
@@ -8,13 +9,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
-from ..core import commands as c
-from ..core.answers import Route
-from ..core.client.calls import Ask, Do, GotGroup, PutDone, PutGroup
-from ..core.ids import GroupId, Key, NodeName
-from . import calls
-from .calls import Group, Request
-from .loop import CallFailed
+from pinfold.client import calls
+from pinfold.client.calls import Group, Request
+from pinfold.client.loop import CallFailed
+from pinfold.core import commands as c
+from pinfold.core.answers import Route
+from pinfold.core.client.calls import Ask, Do, GotGroup, PutDone, PutGroup
+from pinfold.core.ids import GroupId, Key, NodeName
 
 LOOKUP_MAX: Final = 4_096
 """Groups per message: the default of `directory.locate_groups_max`."""
@@ -23,7 +24,10 @@ Routes = list[Route | None]
 
 def lookups(chain: Sequence[Group], request: str, new_request: bool) -> list[Request[Routes]]:
     ids = tuple(map(calls.id_of, chain))
-    return [_lookup(ids[first : first + LOOKUP_MAX], request, new_request) for first in range(0, len(ids), LOOKUP_MAX)]
+    return [
+        _lookup(ids[first : first + LOOKUP_MAX], request, new_request)
+        for first in range(0, len(ids), LOOKUP_MAX)
+    ]
 
 
 def _lookup(ids: tuple[GroupId, ...], request: str, new_request: bool) -> Request[Routes]:
@@ -38,7 +42,10 @@ def _lookup(ids: tuple[GroupId, ...], request: str, new_request: bool) -> Reques
 def prefetches(groups: Sequence[Group], near: str) -> list[Request[int]]:
     ids = tuple(map(calls.id_of, groups))
     parts = [ids[first : first + LOOKUP_MAX] for first in range(0, len(ids), LOOKUP_MAX)]
-    queries = [c.Locate(calls.NOBODY, "", part, prefix=False, near=NodeName(near), prefetch=True) for part in parts]
+    queries = [
+        c.Locate(calls.NOBODY, "", part, prefix=False, near=NodeName(near), prefetch=True)
+        for part in parts
+    ]
     return [Request(Ask(query), lambda answer: len(answer.routes)) for query in queries]
 
 
@@ -69,12 +76,18 @@ def linked(
     """Each chunk with its key, and each chunk's parent."""
     end = start + len(chunks)
     if start < 0 or end > len(chain):
-        raise ValueError(f"{len(chunks)} chunks from position {start} do not fit a chain of {len(chain)} keys")
-    return list(zip(chain[start:end], chunks, strict=True)), [chain[at - 1] if at else None for at in range(start, end)]
+        raise ValueError(
+            f"{len(chunks)} chunks from position {start} do not fit a chain of {len(chain)} keys"
+        )
+    return list(zip(chain[start:end], chunks, strict=True)), [
+        chain[at - 1] if at else None for at in range(start, end)
+    ]
 
 
 def puts(
-    groups: Iterable[tuple[Key, Sequence[Any]]], parents: Sequence[Group | None] | None, **options: Any
+    groups: Iterable[tuple[Key, Sequence[Any]]],
+    parents: Sequence[Group | None] | None,
+    **options: Any,
 ) -> list[Request[PutDone]]:
     """One put per group. A group without a parent is placed beside the previous one."""
     groups = list(groups)

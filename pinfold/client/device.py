@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING, Any
 
 from attrs import define
 
-from ..backends.checksums import ON_DEVICE, best, checksums
-from ..core.ids import GroupId, Layout, NodeName, Peer, Tier
-from .buffers import buffers_of, sources
+from pinfold.backends.checksums import ON_DEVICE, best, checksums
+from pinfold.client.buffers import buffers_of, sources
+from pinfold.core.ids import GroupId, Layout, NodeName, Peer, Tier
 
 if TYPE_CHECKING:
-    from ..backends.tiers.hbm import HbmTier
+    from pinfold.backends.tiers.hbm import HbmTier
 
 
 @define
@@ -26,7 +26,9 @@ class LocalDevice:
 
 
 def choose_checksum(device: LocalDevice | None, group: GroupId, tier: Tier) -> str:
-    """A stored group keeps its algorithm, so that putting the same bytes again succeeds whichever tier is named."""
+    """A stored group keeps its algorithm, so that putting the same bytes again succeeds whichever
+    tier is named.
+    """
     if device is None:
         return best()
     return device.checksum_of(group) or (ON_DEVICE if tier is Tier.HBM else best())
@@ -35,7 +37,10 @@ def choose_checksum(device: LocalDevice | None, group: GroupId, tier: Tier) -> s
 def payload(
     device: LocalDevice | None, blocks: Sequence[Any], layout: Layout, checksum: str
 ) -> tuple[tuple[Any, ...], tuple[int, ...]]:
-    """The data and checksums of a write. Tensors stay on the tier's device if it can compute `checksum`."""
+    """The data and checksums of a write.
+
+    Tensors stay on the tier's device if it can compute `checksum`.
+    """
     if device is not None and checksum == ON_DEVICE:
         blocks = list(blocks)
         given = sources(blocks, layout)

@@ -6,24 +6,33 @@ import struct
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any
 
-from ..core.ids import Key, Layout
+from pinfold.core.ids import Key, Layout
 
 if TYPE_CHECKING:
-    from ..engines.identity import Identity
+    from pinfold.engines.identity import Identity
 
 
 def chain_keys(
-    tokens: Any, model: Identity | tuple[str, str], layout: Layout, blocks: int, *, chunk_tokens: int = 64,
-    tenant: str = "default", salt: str = "",
-) -> list[Key]:  # fmt: skip
-    """Return one key per complete chunk of a prompt, for `find_prefix`, `load_prefix` and `store_chain`.
+    tokens: Any,
+    model: Identity | tuple[str, str],
+    layout: Layout,
+    blocks: int,
+    *,
+    chunk_tokens: int = 64,
+    tenant: str = "default",
+    salt: str = "",
+) -> list[Key]:
+    """Return one key per complete chunk of a prompt, for `find_prefix`, `load_prefix` and
+    `store_chain`.
 
-    - `tokens`: the token IDs of one prompt, as a sequence, array or tensor. Each key hashes all tokens up to its chunk's end.
+    - `tokens`: the token IDs of one prompt, as a sequence, array or tensor. Each key hashes all
+      tokens up to its chunk's end.
     - `model`: a `pinfold.engines.identity.Identity`, or a pair of model name and revision.
     - `layout`, `blocks`: the layout of a block, and the number of blocks per chunk.
     - `salt`: prompts share chunks only if their salts are equal.
 
-    Raises ValueError for a batch of prompts, non-integer tokens or an invalid `model` or `chunk_tokens`.
+    Raises ValueError for a batch of prompts, non-integer tokens or an invalid `model` or
+    `chunk_tokens`.
     """
     name: Any = getattr(model, "name", model)
     if not isinstance(name, tuple | list) or len(name) != 2:
@@ -42,5 +51,16 @@ def chain_keys(
     for end in range(chunk_tokens, len(ids) + 1, chunk_tokens):
         start, root = end - chunk_tokens, keys[0].prefix if keys else ""
         running.update(packed[8 * start : 8 * end])
-        keys.append(Key(tenant, name[0], name[1], layout, running.hexdigest()[:32], blocks, tokens=(start, end), root=root))
+        keys.append(
+            Key(
+                tenant,
+                name[0],
+                name[1],
+                layout,
+                running.hexdigest()[:32],
+                blocks,
+                tokens=(start, end),
+                root=root,
+            )
+        )
     return keys

@@ -1,4 +1,6 @@
-"""The thread behind a connection: it alone turns the loop of `loops/client.py`, and owns its wire."""
+"""The thread behind a connection: it alone turns the loop of `pinfold/loops/client.py`, and owns
+its wire.
+"""
 
 from __future__ import annotations
 
@@ -12,16 +14,16 @@ from concurrent import futures
 from contextlib import suppress
 from typing import Any, Final, TypeVar, cast
 
-from ..core.client.calls import Done, Op
-from ..core.client.state import ClientConfig, ClientState
-from ..core.errors import WorldError
-from ..loops.client import Answer, ClientLoop, LoopWire
-from ..loops.client import CallFailed as CallFailed
-from ..loops.client import ConnectionEnded as ConnectionEnded
-from ..loops.leader import LeaderWire
-from ..metrics.traces import tracer
-from ..transport.base import MisuseError, Shared, WireClosed
-from .device import LocalDevice
+from pinfold.client.device import LocalDevice
+from pinfold.core.client.calls import Done, Op
+from pinfold.core.client.state import ClientConfig, ClientState
+from pinfold.core.errors import WorldError
+from pinfold.loops.client import Answer, ClientLoop, LoopWire
+from pinfold.loops.client import CallFailed as CallFailed
+from pinfold.loops.client import ConnectionEnded as ConnectionEnded
+from pinfold.loops.leader import LeaderWire
+from pinfold.metrics.traces import tracer
+from pinfold.transport.base import MisuseError, Shared, WireClosed
 
 T = TypeVar("T")
 GRACE_MS: Final = 5_000
@@ -34,14 +36,21 @@ def clock_ms() -> int:
 
 
 class Loop(ClientLoop):
-    """See the module. `make_wire` is called in the loop's thread, which then owns the wire; what it raises is raised here."""
+    """See the module.
+
+    `make_wire` is called in the loop's thread, which then owns the wire; what it raises is raised
+    here.
+    """
 
     def __init__(self, config: ClientConfig, make_wire: Callable[[], LoopWire]) -> None:
         self._prepare(config)
-        # Not an argument of the thread: a thread keeps its arguments alive, and this one may refer to our owner.
+        # Not an argument of the thread: a thread keeps its arguments alive, and this one may refer
+        # to our owner.
         self._make_wire: Callable[[], LoopWire] | None = make_wire
         started = threading.Event()
-        self._thread = threading.Thread(target=self._live, args=(started,), name="pinfold-client", daemon=True)
+        self._thread = threading.Thread(
+            target=self._live, args=(started,), name="pinfold-client", daemon=True
+        )
         self._thread.start()
         started.wait()
         cause = self._died()
@@ -65,15 +74,24 @@ class Loop(ClientLoop):
         return read(self.machine.state)
 
     def submit_all(
-        self, ops: Sequence[tuple[Op, Callable[[Done], Any] | None]], timeout_ms: int = 0, *, closing: bool = False
+        self,
+        ops: Sequence[tuple[Op, Callable[[Done], Any] | None]],
+        timeout_ms: int = 0,
+        *,
+        closing: bool = False,
     ) -> list[Answer]:
-        if os.getpid() != self._process:  # before taking any lock: in a forked child, a thread that no longer exists may hold it
-            raise ConnectionEnded("a connection cannot be used after a fork: create a new one in the child")
+        # Before taking any lock: in a forked child, a thread that no longer exists may hold it.
+        if os.getpid() != self._process:
+            raise ConnectionEnded(
+                "a connection cannot be used after a fork: create a new one in the child"
+            )
         return super().submit_all(ops, timeout_ms, closing=closing)
 
     @property
     def shared(self) -> Shared:
-        """Memory of nodes on this machine that may be read here and now. A forked child has none."""
+        """Memory of nodes on this machine that may be read here and now. A forked child has
+        none.
+        """
         return getattr(self._wire, "shared", None) or NOTHING
 
     @property
@@ -104,30 +122,43 @@ class Loop(ClientLoop):
         os.eventfd_write(self._bell, 1)
 
     def wait(self, answer: Answer, timeout_ms: int) -> Any:
-        """The result of a call. Raises what the call raised; interrupted, the call is abandoned, and has let go of its
-        buffers."""
+        """The result of a call.
+
+        Raises what the call raised; interrupted, the call is abandoned, and has let go of its
+        buffers.
+        """
         if not answer.done() and self._is_own_thread():
             self.abandon(answer)
-            raise MisuseError("a future's callback runs in the connection's thread and must not block: use `submit_...`")
+            raise MisuseError(
+                "a future's callback runs in the connection's thread and must not block: use "
+                "`submit_...`"
+            )
         try:
             with suppress(TimeoutError):
                 return answer.result(((timeout_ms or self.config.timeout_ms) + GRACE_MS) / 1000)
-            # The clock also runs while the process stands still (SIGSTOP, a debugger): let the thread have its turn after that.
+            # The clock also runs while the process stands still (SIGSTOP, a debugger): let the
+            # thread have its turn after that.
             return answer.result(GRACE_MS / 1000)
         except BaseException as error:
             late = not answer.done() and isinstance(error, TimeoutError)
             self.abandon(answer)  # also if its answer has come just now
             if late:
-                raise WorldError("the connection's thread is not responding", definite=False) from None
+                raise WorldError(
+                    "the connection's thread is not responding", definite=False
+                ) from None
             futures.wait((answer,), GRACE_MS / 1000)
             raise
 
     def close(self, *, end_session: bool, timeout_ms: int) -> None:
-        """As `stop`; back when the thread has ended. A second close, and one in a forked child, do nothing."""
+        """As `stop`; back when the thread has ended.
+
+        A second close, and one in a forked child, do nothing.
+        """
         if os.getpid() != self._process:
             return
         self.stop(end_session=end_session, timeout_ms=timeout_ms)
-        if threading.current_thread() is not self._thread:  # from a future's callback it is: nobody waits for himself
+        # From a future's callback it is: nobody waits for himself.
+        if threading.current_thread() is not self._thread:
             self._thread.join((timeout_ms + GRACE_MS) / 1000)
 
     def _died(self) -> BaseException | None:
@@ -143,7 +174,9 @@ class Loop(ClientLoop):
         try:
             wire: Any = make_wire()
             addresses = self.config.directories
-            self.begin(cast(Any, LeaderWire(wire, addresses, clock_ms)) if len(addresses) > 1 else wire)
+            self.begin(
+                cast(Any, LeaderWire(wire, addresses, clock_ms)) if len(addresses) > 1 else wire
+            )
         except BaseException as error:  # noqa: BLE001 - it is raised where the connection is being made
             self._cause = error
             started.set()
@@ -153,7 +186,8 @@ class Loop(ClientLoop):
         try:
             while self.turn() is None:
                 if self.has_told:
-                    time.sleep(0)  # whoever was answered goes on now, not when Python next takes the lock from us
+                    # Whoever was answered goes on now, not when Python next takes the lock from us.
+                    time.sleep(0)
         except WireClosed:
             pass
         except BaseException as error:  # noqa: BLE001 - it goes to everybody who waits, and to whoever calls next

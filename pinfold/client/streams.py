@@ -1,6 +1,7 @@
 """Binds an asyncio call to the CUDA streams that are current when it is made.
 
-A coroutine's body starts later, possibly after `with torch.cuda.stream(...)` has ended, and it copies in worker threads.
+A coroutine's body starts later, possibly after `with torch.cuda.stream(...)` has ended, and it
+copies in worker threads.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import wraps
 from typing import Any, TypeVar, cast
 
-from .buffers import is_tensor
+from pinfold.client.buffers import is_tensor
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -23,10 +24,13 @@ def on_callers_streams(method: F) -> F:
     def call(*args: Any, **options: Any) -> Any:
         found: list[Any] = []
         if "torch" in sys.modules:
-            args, options = _collect(args, found), {name: _collect(value, found) for name, value in options.items()}
+            args, options = (
+                _collect(args, found),
+                {name: _collect(value, found) for name, value in options.items()},
+            )
         if not found:
             return method(*args, **options)
-        from ..backends.tensors import CALLER, Streams
+        from pinfold.backends.tensors import CALLER, Streams
 
         streams = Streams(found)
 
@@ -42,8 +46,11 @@ def on_callers_streams(method: F) -> F:
     if sys.version_info >= (3, 12):
         inspect.markcoroutinefunction(call)
     else:
-        # Python 3.11 has no marker. `inspect` reads this flag, which does not change how the function runs.
-        call.__code__ = call.__code__.replace(co_flags=call.__code__.co_flags | inspect.CO_COROUTINE)
+        # Python 3.11 has no marker. `inspect` reads this flag, which does not change how the
+        # function runs.
+        call.__code__ = call.__code__.replace(
+            co_flags=call.__code__.co_flags | inspect.CO_COROUTINE
+        )
     return cast(F, wraps(method)(call))
 
 
@@ -51,8 +58,14 @@ def _collect(value: Any, found: list[Any]) -> Any:
     """Add the tensors in `value` to `found`. Returns `value`, with iterators replaced by lists."""
     if is_tensor(value):
         found.append(value)
-    elif isinstance(value, Iterable) and not isinstance(value, str | bytes | bytearray | array) and not hasattr(value, "shape"):
+    elif (
+        isinstance(value, Iterable)
+        and not isinstance(value, str | bytes | bytearray | array)
+        and not hasattr(value, "shape")
+    ):
         items = [_collect(item, found) for item in value]
-        if not isinstance(value, Sequence) or any(new is not old for new, old in zip(items, value, strict=True)):
+        if not isinstance(value, Sequence) or any(
+            new is not old for new, old in zip(items, value, strict=True)
+        ):
             return items
     return value

@@ -8,14 +8,14 @@ from contextlib import suppress
 from types import TracebackType
 from typing import Any, Final, Self
 
-from ..core import answers as a
-from ..core.client.calls import AskNode, Do, Done, Op, PutDone, PutGroup, WriteBlocks
-from ..core.client.holds import holds_in
-from ..core.commands import Spec, Unpin
-from ..core.requests import AbortWrite
-from ..loops.client import Answer, CallFailed, ConnectionEnded
-from . import calls
-from .device import LocalDevice, payload
+from pinfold.client import calls
+from pinfold.client.device import LocalDevice, payload
+from pinfold.core import answers as a
+from pinfold.core.client.calls import AskNode, Do, Done, Op, PutDone, PutGroup, WriteBlocks
+from pinfold.core.client.holds import holds_in
+from pinfold.core.commands import Spec, Unpin
+from pinfold.core.requests import AbortWrite
+from pinfold.loops.client import Answer, CallFailed, ConnectionEnded
 
 WINDOW: Final = 64
 """Maximum blocks in flight. Beyond it, `write` waits for the oldest."""
@@ -24,20 +24,28 @@ CANCEL_S: Final = 5.0
 
 
 class Writer:
-    """A streaming write of one group, created by `Connection.begin`. Leaving the `with` block without `seal` aborts it.
+    """A streaming write of one group, created by `Connection.begin`. Leaving the `with` block
+    without `seal` aborts it.
 
         with cache.begin(key, sizes) as writer:
             for index, block in enumerate(blocks):
                 writer.write(index, block)
             done = writer.seal()
 
-    If another client has written or is writing the group, the blocks are compared with its data instead of being sent.
+    If another client has written or is writing the group, the blocks are compared with its data
+    instead of being sent.
     """
 
     def __init__(
-        self, spec: Spec, begun: Any, submit: Callable[[Op], Answer], wait: Callable[[Answer], Any], *, keep_pin: bool,
+        self,
+        spec: Spec,
+        begun: Any,
+        submit: Callable[[Op], Answer],
+        wait: Callable[[Answer], Any],
+        *,
+        keep_pin: bool,
         device: LocalDevice | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._device = device
         self.spec = spec
         self._begun: a.Created | a.Joined | a.Exists = begun
@@ -50,17 +58,24 @@ class Writer:
 
     @property
     def created(self) -> bool:
-        """Whether this writer creates the group: no other client has written it or is writing it."""
+        """Whether this writer creates the group: no other client has written it or is writing
+        it.
+        """
         return isinstance(self._begun, a.Created)
 
     def write(self, index: int, block: Any) -> None:
-        """Send one block. Do not modify it until `seal` returns. Raises the error of an earlier block that failed."""
+        """Send one block.
+
+        Do not modify it until `seal` returns. Raises the error of an earlier block that failed.
+        """
         self._send(index, block)
         while len(self._under_way) > WINDOW:
             self._wait(self._under_way.pop(0))
 
     def _send(self, index: int, block: Any) -> None:
-        (data,), (checksum,) = payload(self._device, [block], self.spec.key.layout, self.spec.checksum)
+        (data,), (checksum,) = payload(
+            self._device, [block], self.spec.key.layout, self.spec.checksum
+        )
         if not 0 <= index < len(self.spec.sizes) or len(data) != self.spec.sizes[index]:
             raise ValueError(f"the group has no block {index} of {len(data)} bytes")
         self._sums[index] = checksum
@@ -69,7 +84,10 @@ class Writer:
             self._under_way.append(self._submit(op))
 
     def seal(self) -> PutDone:
-        """Finish the write and wait until the group is readable. Raises ValueError if blocks are missing."""
+        """Finish the write and wait until the group is readable.
+
+        Raises ValueError if blocks are missing.
+        """
         op = self._sealing()
         while self._under_way:
             self._wait(self._under_way.pop(0))
@@ -97,10 +115,19 @@ class Writer:
             for hold in holds_in(self._begun):
                 self._submit(Do(Unpin(hold)))
             if isinstance(self._begun, a.Created):
-                self._wait(self._submit(AskNode(self._begun.address, AbortWrite(calls.NOBODY, "", self._begun.copy))))
+                self._wait(
+                    self._submit(
+                        AskNode(self._begun.address, AbortWrite(calls.NOBODY, "", self._begun.copy))
+                    )
+                )
 
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
         self.abort()

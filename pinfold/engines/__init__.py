@@ -1,8 +1,9 @@
 """Adapters that let serving engines keep their KV cache in pinfold.
 
-Each engine imports its own adapter through its configuration. `chunks`, `identity` and `inventory` depend on no engine.
+Each engine imports its own adapter through its configuration. `chunks`, `identity` and `inventory`
+depend on no engine.
 """
 
-from ..platforms import require_linux
+from pinfold.platforms import require_linux
 
 require_linux(__name__)

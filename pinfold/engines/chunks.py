@@ -19,15 +19,15 @@ from threading import Lock
 from time import monotonic, monotonic_ns
 from typing import Any, Final, TypeVar
 
-from ..client import connect
-from ..client.calls import id_of
-from ..core.answers import Refused, Route
-from ..core.commands import Evict
-from ..core.ids import GroupId, Key, Tier, group_id
-from ..core.selection import MODEL_LABEL
-from ..loops.client import CallFailed
-from ..settings.cells import entries_of, names_cells
-from ..settings.units import parse_duration_ms, parse_size_bytes
+from pinfold.client import connect
+from pinfold.client.calls import id_of
+from pinfold.core.answers import Refused, Route
+from pinfold.core.commands import Evict
+from pinfold.core.ids import GroupId, Key, Tier, group_id
+from pinfold.core.selection import MODEL_LABEL
+from pinfold.loops.client import CallFailed
+from pinfold.settings.cells import entries_of, names_cells
+from pinfold.settings.units import parse_duration_ms, parse_size_bytes
 
 T = TypeVar("T")
 LOOKUP_MS: Final = 1_000
@@ -39,8 +39,10 @@ EVICT_AT_ONCE: Final = 100
 MEET_S: Final = 300.0
 """A connection that is not used for twice as long is closed."""
 SWITCH_S: Final = 0.0005
-"""So soon the engine's own threads hand over Python's lock, if ours want it. With Python's 5 ms, each message takes as long
-beside a scheduler that never waits, and a store of 28 chunks half a second instead of a tenth."""
+"""So soon the engine's own threads hand over Python's lock, if ours want it. With Python's 5 ms,
+each message takes as long beside a scheduler that never waits, and a store of 28 chunks half a
+second instead of a tenth.
+"""
 GONE: Final = frozenset({"UnknownGroup", "AlreadyEvicting"})
 """Why a group can't be evicted that is gone already."""
 NO_RESPONSE: Final = frozenset({"DeadlineReached", "Unreachable"})
@@ -55,20 +57,32 @@ LOG: Final = logging.getLogger(__name__)
 class Chunks:
     """One engine's connection to a cluster.
 
-    `endpoint` is the directory's address. `tier` receives new chunks: "dram" or "ssd". `keep` limits the bytes pinned for waiting
-    requests; an unpinned chunk may be evicted before it is loaded. `threads` is the number of concurrent transfers. `label` is a
-    model name under which `--model` finds the stored chunks, in addition to `Key.model`. `log` receives outage warnings.
+    `endpoint` is the directory's address. `tier` receives new chunks: "dram" or "ssd". `keep`
+    limits the bytes pinned for waiting requests; an unpinned chunk may be evicted before it is
+    loaded. `threads` is the number of concurrent transfers. `label` is a model name under which
+    `--model` finds the stored chunks, in addition to `Key.model`. `log` receives outage warnings.
     If `endpoint` is a cell list, `cell` names the home cell.
     """
 
     def __init__(
-        self, endpoint: str | list[str], *, tier: str = "dram", keep: str = "1GiB", timeout: str = "10s", threads: int = 4,
-        label: str = "", log: logging.Logger = LOG, cell: str = "",
-    ) -> None:  # fmt: skip
+        self,
+        endpoint: str | list[str],
+        *,
+        tier: str = "dram",
+        keep: str = "1GiB",
+        timeout: str = "10s",
+        threads: int = 4,
+        label: str = "",
+        log: logging.Logger = LOG,
+        cell: str = "",
+    ) -> None:
         if str(tier).upper() not in Tier.__members__:
             raise ValueError(f'pinfold: the option tier must be "dram" or "ssd", not {tier!r}')
         if not cell and names_cells(entries_of(endpoint)):
-            raise ValueError("pinfold: with a cell list as the endpoint, the option cell must name this engine's home cell")
+            raise ValueError(
+                "pinfold: with a cell list as the endpoint, the option cell must name this "
+                "engine's home cell"
+            )
         sys.setswitchinterval(min(sys.getswitchinterval(), SWITCH_S))
         self._label = label and MODEL_LABEL + label
         self._health = Health(endpoint, log)
@@ -91,20 +105,27 @@ class Chunks:
         """Run `work` in a transfer thread, so that the engine's threads do not block."""
         return self._threads.submit(work, *given)
 
-    # ---- is it there? ----------------------------------------------------------------------------------------------
+    # ---- is it there?
 
     def begin(self, request: str) -> None:
         with self._lock:
             self._kept.setdefault(request, 0)
 
-    def find(self, groups: Sequence[Key], size_bytes: int, request: str = "", *, chain: bool = True) -> list[bool]:
-        """Return which chunks are readable. For a request that has begun, they stay pinned until its `end`, within the limit
-        `keep`. `size_bytes` is their total size.
+    def find(
+        self, groups: Sequence[Key], size_bytes: int, request: str = "", *, chain: bool = True
+    ) -> list[bool]:
+        """Return which chunks are readable.
 
-        The chunks are one request's chain, and `store` links them in this order. Pass `chain=False` if `use` reports it.
+        For a request that has begun, they stay pinned until its `end`, within the limit `keep`.
+        `size_bytes` is their total size.
+
+        The chunks are one request's chain, and `store` links them in this order. Pass `chain=False`
+        if `use` reports it.
         """
         with self._lock:
-            holds = request in self._kept and sum(self._kept.values()) + size_bytes <= self._keep_bytes
+            holds = (
+                request in self._kept and sum(self._kept.values()) + size_bytes <= self._keep_bytes
+            )
             if holds:
                 self._kept[request] += size_bytes or 1  # chunks of unknown size are held, too
         with self._timed("lookup"):
@@ -116,7 +137,9 @@ class Chunks:
         return found
 
     def use(self, chain: Sequence[Key]) -> list[bool]:
-        """Refresh a request's whole chain, including what the engine has in its own cache, and return which chunks are there."""
+        """Refresh a request's whole chain, including what the engine has in its own cache, and
+        return which chunks are there.
+        """
         return self._look_up(chain, "", chain=True)
 
     def link(self, chain: Sequence[Key | GroupId]) -> None:
@@ -135,7 +158,9 @@ class Chunks:
         if chain:
             self.link(ids)
         try:
-            routes = self._cache.locate_chain(ids, request=request, new_request=chain, timeout_ms=LOOKUP_MS)
+            routes = self._cache.locate_chain(
+                ids, request=request, new_request=chain, timeout_ms=LOOKUP_MS
+            )
         except CallFailed as failed:
             self._count([reason(failed)])
             self._health.note([failed])
@@ -148,7 +173,10 @@ class Chunks:
         return [route is not None for route in routes]
 
     def peek(self, groups: Sequence[GroupId]) -> list[bool] | None:
-        """Return which chunks are readable, without pinning them or counting a use. None if the directory does not respond."""
+        """Return which chunks are readable, without pinning them or counting a use.
+
+        None if the directory does not respond.
+        """
         found = set[GroupId]()
         try:
             for first in range(0, len(groups), LOCATE_AT_ONCE):
@@ -161,8 +189,11 @@ class Chunks:
         return [group in found for group in groups]
 
     def _meet(self, routes: Iterable[Route]) -> None:
-        """Greet the nodes from which something will be loaded. A node on this machine hands over its memory then, and that takes
-        longer than the first load out of it."""
+        """Greet the nodes from which something will be loaded.
+
+        A node on this machine hands over its memory then, and that takes longer than the first load
+        out of it.
+        """
         now = monotonic()
         self._met = {address: at for address, at in self._met.items() if now - at < MEET_S}
         for address in {route.address for route in routes if route.address} - self._met.keys():
@@ -189,32 +220,53 @@ class Chunks:
             with self._lock:
                 self._over.discard(each)
 
-    # ---- bytes: which of the chunks are where they should be ---------------------------------------------------------
+    # ---- bytes: which of the chunks are where they should be
 
     def store(self, chunks: Iterable[tuple[Key, Sequence[Any]]]) -> list[bool]:
-        """Store chunks, and return which are in the cache now. The buffers must not change during the call."""
+        """Store chunks, and return which are in the cache now.
+
+        The buffers must not change during the call.
+        """
         with self._timed("store"):
             groups = [(key, split(key, buffers)) for key, buffers in chunks]
             parents = [self._parents.get(group_id(key)) for key, _ in groups]
-            done = self._cache.put_many(groups, parents=parents, tier=self._tier, request=self._label)
+            done = self._cache.put_many(
+                groups, parents=parents, tier=self._tier, request=self._label
+            )
         self._health.note(done)
-        outcomes = [reason(each) if isinstance(each, CallFailed) else "stored" if each.created else "existed" for each in done]
+        outcomes = [
+            reason(each)
+            if isinstance(each, CallFailed)
+            else "stored"
+            if each.created
+            else "existed"
+            for each in done
+        ]
         # The same tokens in another batch differ in their last bits: what is there is as good.
         outcomes = ["existed" if outcome == "ManifestMismatch" else outcome for outcome in outcomes]
         self._count(outcomes)
         return [outcome in ("stored", "existed") for outcome in outcomes]
 
     def store_missing(self, chunks: Sequence[tuple[Key, Sequence[Any]]]) -> list[bool]:
-        """Like `store`, but one lookup first saves reading and checksumming the chunks that are already cached."""
+        """Like `store`, but one lookup first saves reading and checksumming the chunks that are
+        already cached.
+        """
         present = self.peek([group_id(key) for key, _ in chunks]) or [False] * len(chunks)
         self._count(["existed"] * sum(present))
-        stored = iter(self.store([chunk for chunk, found in zip(chunks, present, strict=True) if not found]))
+        stored = iter(
+            self.store([chunk for chunk, found in zip(chunks, present, strict=True) if not found])
+        )
         return [found or next(stored) for found in present]
 
     def load(self, chunks: Iterable[tuple[Key, Any]]) -> list[bool]:
-        """Load each chunk into a buffer or a list of buffers, and return which were verified. No write follows the return."""
+        """Load each chunk into a buffer or a list of buffers, and return which were verified.
+
+        No write follows the return.
+        """
         with self._timed("load"):
-            done = self._cache.get_into_many([(key, split(key, to) if isinstance(to, list) else to) for key, to in chunks])
+            done = self._cache.get_into_many(
+                [(key, split(key, to) if isinstance(to, list) else to) for key, to in chunks]
+            )
         self._count(reason(each) if isinstance(each, CallFailed) else "loaded" for each in done)
         return [not isinstance(each, CallFailed) for each in done]
 
@@ -228,10 +280,13 @@ class Chunks:
             except CallFailed as failed:
                 self._count([reason(failed)])
                 return gone + [False] * (len(groups) - first)
-            gone += [not isinstance(answer, Refused) or answer.refusal.reason in GONE for answer in answers]
+            gone += [
+                not isinstance(answer, Refused) or answer.refusal.reason in GONE
+                for answer in answers
+            ]
         return gone
 
-    # ---- what is told ----------------------------------------------------------------------------------------------
+    # ---- what is told
 
     def _count(self, outcomes: Iterable[str]) -> None:
         with self._lock:
@@ -257,13 +312,19 @@ class Chunks:
         return spent
 
     def close(self) -> None:
-        """Wait for transfers in flight and disconnect. The engine's memory is not accessed afterwards."""
+        """Wait for transfers in flight and disconnect.
+
+        The engine's memory is not accessed afterwards.
+        """
         self._threads.shutdown(wait=True, cancel_futures=True)
         self._cache.close()
 
 
 class Health:
-    """Logs an outage once, its end once, and refusals that only an operator can fix. All warnings are rate-limited."""
+    """Logs an outage once, its end once, and refusals that only an operator can fix.
+
+    All warnings are rate-limited.
+    """
 
     def __init__(self, endpoint: str | list[str], log: logging.Logger) -> None:
         self._endpoint, self._log = endpoint, log
@@ -274,13 +335,17 @@ class Health:
     def note(self, results: Sequence[object]) -> None:
         """Take the results of one batch of calls."""
         failures = {reason(each): each for each in results if isinstance(each, CallFailed)}
-        responded = any(not isinstance(each, CallFailed) or reason(each) not in NO_RESPONSE for each in results)
+        responded = any(
+            not isinstance(each, CallFailed) or reason(each) not in NO_RESPONSE for each in results
+        )
         with self._lock:
             if responded and self._down:
                 self._down = False
                 self._log.info("pinfold: the cluster at %s is reachable again", self._endpoint)
             elif results and not responded and not self._down:
-                self._down = self._warn("outage", f"is unreachable; prompts are recomputed ({results[0]})")
+                self._down = self._warn(
+                    "outage", f"is unreachable; prompts are recomputed ({results[0]})"
+                )
             for kind in failures.keys() & MISCONFIGURED:
                 self._warn(kind, f"refuses chunks: {failures[kind]}")
 
@@ -303,7 +368,11 @@ def split(key: Key, buffers: Sequence[Any]) -> Sequence[Any]:
     if pieces <= 1:
         return buffers
     views = [memoryview(buffer).cast("B") for buffer in buffers]
-    return [view[start:end] for view in views for start, end in pairwise(len(view) * n // pieces for n in range(pieces + 1))]
+    return [
+        view[start:end]
+        for view in views
+        for start, end in pairwise(len(view) * n // pieces for n in range(pieces + 1))
+    ]
 
 
 def meaning(*fields: Any) -> str:

@@ -26,16 +26,33 @@ from uuid import uuid4
 LOCAL: Final = "local"
 """`Key.model` of weights that are identified by content. Their path must not be part of the key."""
 WEIGHT_SUFFIXES: Final = frozenset({".safetensors", ".bin", ".pt", ".pth", ".gguf"})
-IRRELEVANT: Final = re.compile(r"\.|.*\.(md|log)$|tokenizer|generation_config|optimizer|scheduler|rng_state|train(er|ing)_")
+IRRELEVANT: Final = re.compile(
+    r"\.|.*\.(md|log)$|tokenizer|generation_config|optimizer|scheduler|rng_state|train(er|ing)_"
+)
 """Files in a checkpoint that cannot affect the KV of given token IDs."""
 SNAPSHOT: Final = re.compile(r".*/models--([^/]+)/snapshots/([0-9a-f]{40})")
-FILE_FORMATS: Final = frozenset({
-    "auto", "hf", "pt", "safetensors", "fastsafetensors", "instanttensor", "mistral", "gguf", "bitsandbytes", "sharded_state",
-    "runai_streamer", "runai_streamer_sharded", "layered",
-})  # fmt: skip
+FILE_FORMATS: Final = frozenset(
+    {
+        "auto",
+        "hf",
+        "pt",
+        "safetensors",
+        "fastsafetensors",
+        "instanttensor",
+        "mistral",
+        "gguf",
+        "bitsandbytes",
+        "sharded_state",
+        "runai_streamer",
+        "runai_streamer_sharded",
+        "layered",
+    }
+)
 """Load formats that read the weights from the model's own files."""
 SETTLED_NS: Final = 2_000_000_000
-"""File times are coarse: a file younger than this could change again without getting a new timestamp."""
+"""File times are coarse: a file younger than this could change again without getting a new
+timestamp.
+"""
 LOG: Final = logging.getLogger(__name__)
 
 
@@ -44,7 +61,9 @@ class Unidentified(Exception):
 
 
 class Weights(NamedTuple):
-    """A hub repository and its commit, `LOCAL` and a content fingerprint, or a model name and an explicit revision."""
+    """A hub repository and its commit, `LOCAL` and a content fingerprint, or a model name and an
+    explicit revision.
+    """
 
     model: str
     revision: str
@@ -53,19 +72,30 @@ class Weights(NamedTuple):
 class Identity:
     """The name under which one engine stores and finds chunks.
 
-    `model` is the model's name or path, and `parts` holds every setting that changes the bytes. `find` identifies the weights;
-    it is called only if neither `revision` nor `revision_file` names them. If it raises `Unidentified`, the identity is private
-    to this object. `loaded_ns` is a wall-clock time just before the engine read its weights. With `dummy`, the initial weights
-    are random, so no name applies to them.
+    `model` is the model's name or path, and `parts` holds every setting that changes the bytes.
+    `find` identifies the weights; it is called only if neither `revision` nor `revision_file` names
+    them. If it raises `Unidentified`, the identity is private to this object. `loaded_ns` is a
+    wall-clock time just before the engine read its weights. With `dummy`, the initial weights are
+    random, so no name applies to them.
     """
 
     name: tuple[str, str]
-    """`Key.model` and `Key.model_revision`. The latter is `REVISION#DIGEST`, which `--revision REVISION` selects."""
+    """`Key.model` and `Key.model_revision`. The latter is `REVISION#DIGEST`, which
+    `--revision REVISION` selects.
+    """
 
     def __init__(
-        self, model: str, parts: Mapping[str, Any], find: Callable[[], Weights], *, revision: str = "", revision_file: str = "",
-        loaded_ns: int = 0, dummy: bool = False, log: logging.Logger = LOG,
-    ) -> None:  # fmt: skip
+        self,
+        model: str,
+        parts: Mapping[str, Any],
+        find: Callable[[], Weights],
+        *,
+        revision: str = "",
+        revision_file: str = "",
+        loaded_ns: int = 0,
+        dummy: bool = False,
+        log: logging.Logger = LOG,
+    ) -> None:
         check_names(model=model, revision=revision, revision_file=revision_file)
         if revision and revision_file:
             raise ValueError("pinfold: set either revision or revision_file, not both")
@@ -84,13 +114,20 @@ class Identity:
                 self.make_private(f"cannot identify the weights: {error}; set the option revision")
 
     def reset(self) -> None:
-        """Call when the weights may have changed. Takes the name in the revision file if the file was written since it was last
-        read; otherwise the identity becomes private."""
+        """Call when the weights may have changed.
+
+        Takes the name in the revision file if the file was written since it was last read;
+        otherwise the identity becomes private.
+        """
         before, self._last_read = self._last_read, self._read_file()
         if self._last_read[0] and self._last_read != before:
             self._set(Weights(self._model, self._last_read[0]))
         else:
-            remedy = f"write it to {self._file} before each reset" if self._file else "set the option revision_file"
+            remedy = (
+                f"write it to {self._file} before each reset"
+                if self._file
+                else "set the option revision_file"
+            )
             self.make_private(f"the cache was reset and the weights' version is unknown; {remedy}")
 
     def make_private(self, reason: str) -> None:
@@ -112,9 +149,13 @@ class Identity:
         return "", 0
 
 
-def find_weights(model: str, commit: str | None = None, *, load_format: str = "auto", loaded_ns: int = 0) -> Weights:
-    """Identify a checkpoint folder or file by content, or a hub repository by its resolved `commit`. Raises `Unidentified`,
-    also if the files changed after `loaded_ns`: the engine may then hold other weights than the files do."""
+def find_weights(
+    model: str, commit: str | None = None, *, load_format: str = "auto", loaded_ns: int = 0
+) -> Weights:
+    """Identify a checkpoint folder or file by content, or a hub repository by its resolved
+    `commit`. Raises `Unidentified`, also if the files changed after `loaded_ns`: the engine may
+    then hold other weights than the files do.
+    """
     if load_format not in FILE_FORMATS:
         raise Unidentified(f"load format {load_format} does not read them from {model}")
     try:
@@ -122,17 +163,25 @@ def find_weights(model: str, commit: str | None = None, *, load_format: str = "a
         if not model or not path.exists():
             if commit:
                 return Weights(model, commit)
-            raise Unidentified(f"{model!r} is neither a local path nor a hub model with a known commit")
+            raise Unidentified(
+                f"{model!r} is neither a local path nor a hub model with a known commit"
+            )
         files = _files(path)
         snapshot = SNAPSHOT.fullmatch(str(path))
         if snapshot and all(file.is_symlink() for file in files.values()):
             return Weights(snapshot[1].replace("--", "/"), snapshot[2])
         links = [each for each in (*path.parents, path, *files.values()) if each.is_symlink()]
         stamps = _stamps(files)
-        changed_ns = max(path.stat().st_ctime_ns, *[link.lstat().st_ctime_ns for link in links], *[each[-1] for each in stamps])
+        changed_ns = max(
+            path.stat().st_ctime_ns,
+            *[link.lstat().st_ctime_ns for link in links],
+            *[each[-1] for each in stamps],
+        )
         if 0 < loaded_ns < changed_ns:
             raise Unidentified(f"{model} changed after the engine started")
-        fingerprint = (_cached_fingerprint if time.time_ns() - changed_ns > SETTLED_NS else _fingerprint)(stamps)
+        fingerprint = (
+            _cached_fingerprint if time.time_ns() - changed_ns > SETTLED_NS else _fingerprint
+        )(stamps)
         if _stamps(files) != stamps:
             raise Unidentified(f"{model} changed while it was being read")
     except (OSError, ValueError, RuntimeError) as error:
@@ -140,17 +189,25 @@ def find_weights(model: str, commit: str | None = None, *, load_format: str = "a
     return Weights(LOCAL, fingerprint)
 
 
-def cached_commit(model: str, revision: str | None = None, cache_dir: str | None = None, file: str = "config.json") -> str | None:
-    """The commit that the local Hugging Face cache has for a repository, if any. Uses no network."""
+def cached_commit(
+    model: str, revision: str | None = None, cache_dir: str | None = None, file: str = "config.json"
+) -> str | None:
+    """The commit that the local Hugging Face cache has for a repository, if any. Uses no
+    network.
+    """
     with suppress(ImportError, ValueError):  # ValueError: a path, not a repository name
-        found = import_module("huggingface_hub").try_to_load_from_cache(model, file, cache_dir=cache_dir, revision=revision)
+        found = import_module("huggingface_hub").try_to_load_from_cache(
+            model, file, cache_dir=cache_dir, revision=revision
+        )
         if isinstance(found, str):
             return Path(found).parent.name
     return None
 
 
 Stamps = tuple[tuple[str, Path, int, int, int, int], ...]
-"""For each file: name, path, inode, size, mtime and ctime. Copying tools can preserve the mtime, but not the ctime."""
+"""For each file: name, path, inode, size, mtime and ctime. Copying tools can preserve the mtime,
+but not the ctime.
+"""
 
 
 def _files(path: Path) -> dict[str, Path]:
@@ -158,9 +215,15 @@ def _files(path: Path) -> dict[str, Path]:
         if re.search(r"\d+-of-\d+", path.name):
             raise Unidentified(f"{path} is one of several shards")
         return {"": path}
-    names = {file.name for file in path.iterdir() if file.is_file() and not IRRELEVANT.match(file.name)}
+    names = {
+        file.name for file in path.iterdir() if file.is_file() and not IRRELEVANT.match(file.name)
+    }
     for index in path.glob("*.index.json"):  # may name shards in subfolders
-        names |= {name for name in set(json.loads(index.read_bytes()).get("weight_map", {}).values()) if (path / name).exists()}
+        names |= {
+            name
+            for name in set(json.loads(index.read_bytes()).get("weight_map", {}).values())
+            if (path / name).exists()
+        }
     if not any(Path(name).suffix in WEIGHT_SUFFIXES for name in names):
         raise Unidentified(f"{path} contains no weight files")
     return {name: path / name for name in sorted(names)}
@@ -168,7 +231,10 @@ def _files(path: Path) -> dict[str, Path]:
 
 def _stamps(files: Mapping[str, Path]) -> Stamps:
     stats = {name: file.stat() for name, file in files.items()}
-    return tuple((name, files[name], s.st_ino, s.st_size, s.st_mtime_ns, s.st_ctime_ns) for name, s in stats.items())
+    return tuple(
+        (name, files[name], s.st_ino, s.st_size, s.st_mtime_ns, s.st_ctime_ns)
+        for name, s in stats.items()
+    )
 
 
 def _fingerprint(stamps: Stamps) -> str:
@@ -177,12 +243,19 @@ def _fingerprint(stamps: Stamps) -> str:
             return file_digest(file, "sha256").hexdigest()
 
     with ThreadPoolExecutor(8) as threads:
-        return digest([[each[0] for each in stamps], list(threads.map(of_file, [each[1] for each in stamps]))])
+        return digest(
+            [[each[0] for each in stamps], list(threads.map(of_file, [each[1] for each in stamps]))]
+        )
 
 
 @lru_cache(1_024)
 def _cached_fingerprint(stamps: Stamps) -> str:
-    entry = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "pinfold", "fingerprints", digest(stamps))
+    entry = Path(
+        os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache",
+        "pinfold",
+        "fingerprints",
+        digest(stamps),
+    )
     with suppress(OSError, UnicodeError):
         if re.fullmatch("[0-9a-f]{32}", cached := entry.read_text(encoding="ascii")):
             return cached
@@ -194,10 +267,17 @@ def _cached_fingerprint(stamps: Stamps) -> str:
 
 
 def config_fields(config: Any) -> Any:
-    """A transformers configuration as plain data, without the fields that only record where it came from."""
+    """A transformers configuration as plain data, without the fields that only record where it came
+    from.
+    """
     origin = "_name_or_path", "_commit_hash", "transformers_version"
     text = json.dumps(config.to_dict(), default=_plain)
-    return json.loads(text, object_hook=lambda fields: {name: value for name, value in fields.items() if name not in origin})
+    return json.loads(
+        text,
+        object_hook=lambda fields: {
+            name: value for name, value in fields.items() if name not in origin
+        },
+    )
 
 
 def settings_of(source: Any, *names: str) -> dict[str, Any]:
@@ -224,7 +304,12 @@ def check_names(**options: object) -> None:
 
 
 def check_version(engine: str, version: str, tested: Collection[str], log: logging.Logger) -> str:
-    """Warn about an untested engine version. Returns the engine and its version, as an identity part."""
+    """Warn about an untested engine version.
+
+    Returns the engine and its version, as an identity part.
+    """
     if version.partition("+")[0] not in tested:
-        log.warning("pinfold: %s %s is untested; tested versions: %s", engine, version, ", ".join(tested))
+        log.warning(
+            "pinfold: %s %s is untested; tested versions: %s", engine, version, ", ".join(tested)
+        )
     return f"{engine} {version}"

@@ -1,4 +1,6 @@
-"""Tracks the chunks that an adapter has reported as stored, and detects their removal by polling the directory."""
+"""Tracks the chunks that an adapter has reported as stored, and detects their removal by polling
+the directory.
+"""
 
 from __future__ import annotations
 
@@ -8,8 +10,8 @@ from itertools import islice
 from threading import Event, RLock, Thread
 from typing import Any, Final, NamedTuple
 
-from ..core.ids import GroupId
-from .chunks import Chunks
+from pinfold.core.ids import GroupId
+from pinfold.engines.chunks import Chunks
 
 POLL_S: Final = 1.0
 POLL_CHUNKS: Final = 1_024
@@ -23,7 +25,10 @@ class Entry(NamedTuple):
 
 
 class Inventory:
-    """Calls `stored` and `removed` alternately for each chunk. Chunks beyond `limit` are reported as removed."""
+    """Calls `stored` and `removed` alternately for each chunk.
+
+    Chunks beyond `limit` are reported as removed.
+    """
 
     def __init__(self, chunks: Chunks, limit: int, stored: Listener, removed: Listener) -> None:
         self._chunks, self._limit, self._stored, self._removed = chunks, limit, stored, removed
@@ -40,12 +45,18 @@ class Inventory:
     def add(self, entries: Mapping[Any, Entry]) -> int:
         """Record stored chunks. Returns the total size of those that are new."""
         with self._lock:
-            new = {name: entry.size_bytes for name, entry in entries.items() if name not in self._entries}
+            new = {
+                name: entry.size_bytes
+                for name, entry in entries.items()
+                if name not in self._entries
+            }
             for name, entry in entries.items():
                 self._entries[name] = Entry(entry.group, self._entries.pop(name, entry).size_bytes)
             if new:
                 self._stored(list(new), list(new.values()))
-            self.remove(dict(islice(self._entries.items(), max(0, len(self._entries) - self._limit))))
+            self.remove(
+                dict(islice(self._entries.items(), max(0, len(self._entries) - self._limit)))
+            )
         return sum(new.values())
 
     def select(self, names: Iterable[Any]) -> dict[Any, Entry]:
@@ -72,7 +83,13 @@ class Inventory:
             del self._unpolled[-POLL_CHUNKS:]
         present = self._chunks.peek([entry.group for entry in batch.values()])
         if present is not None:
-            self.remove({name: entry for (name, entry), found in zip(batch.items(), present, strict=True) if not found})
+            self.remove(
+                {
+                    name: entry
+                    for (name, entry), found in zip(batch.items(), present, strict=True)
+                    if not found
+                }
+            )
 
     def _run(self) -> None:
         while not self._closed.wait(POLL_S):

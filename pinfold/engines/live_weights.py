@@ -1,4 +1,6 @@
-"""A fingerprint of a torch model as it is in memory, where fine-tuning and adapters make it differ from its checkpoint."""
+"""A fingerprint of a torch model as it is in memory, where fine-tuning and adapters make it differ
+from its checkpoint.
+"""
 
 from __future__ import annotations
 
@@ -8,17 +10,21 @@ from typing import Any, Final
 
 import torch
 
-from ..backends.tensors import Streams, is_dense
-from .identity import Unidentified, digest
+from pinfold.backends.tensors import Streams, is_dense
+from pinfold.engines.identity import Unidentified, digest
 
 SAMPLES: Final = 16
-"""Values per tensor that are compared on each call. Writes through `.data` bypass torch's version counter."""
+"""Values per tensor that are compared on each call. Writes through `.data` bypass torch's version
+counter.
+"""
 SWITCHES: Final = frozenset({"_active_adapter", "_disable_adapters", "merged_adapters", "scaling"})
 """Module attributes with which PEFT changes the output without changing a tensor."""
 
 
 class LiveWeights:
-    """Hashes every parameter and buffer once, and again when its address, version or sampled values change."""
+    """Hashes every parameter and buffer once, and again when its address, version or sampled values
+    change.
+    """
 
     def __init__(self, model: Any) -> None:
         self._model = model
@@ -34,19 +40,31 @@ class LiveWeights:
                     raise Unidentified("the model has forward hooks")
             if module.training and (hasattr(module, "config") or state.get("p")):
                 raise Unidentified("the model is in training mode; call model.eval()")
-            modules.append((type(module).__name__, {switch: state[switch] for switch in SWITCHES if switch in state}))
+            modules.append(
+                (
+                    type(module).__name__,
+                    {switch: state[switch] for switch in SWITCHES if switch in state},
+                )
+            )
             for field, tensor in (*module._parameters.items(), *module._buffers.items()):
                 if tensor is not None:
                     tensors[f"{name}.{field}"] = tensor
-        if not all(type(each) in (torch.Tensor, torch.nn.Parameter) and is_dense(each) for each in tensors.values()):
+        if not all(
+            type(each) in (torch.Tensor, torch.nn.Parameter) and is_dense(each)
+            for each in tensors.values()
+        ):
             raise Unidentified("the weights are offloaded, sharded or quantized")
         stamps = {name: _stamp(tensor) for name, tensor in tensors.items()}
         known = self._hashes
-        if changed := {stamp: tensors[name] for name, stamp in stamps.items() if stamp not in known}:
+        if changed := {
+            stamp: tensors[name] for name, stamp in stamps.items() if stamp not in known
+        }:
             for stream in Streams(changed.values()).by_device.values():
                 stream.synchronize()
             with ThreadPoolExecutor(4) as threads:
-                known = known | dict(zip(changed, threads.map(_hash, changed.values()), strict=True))
+                known = known | dict(
+                    zip(changed, threads.map(_hash, changed.values()), strict=True)
+                )
         self._hashes = {stamp: known[stamp] for stamp in stamps.values()}
         return digest([modules, {name: known[stamp] for name, stamp in stamps.items()}])
 
@@ -54,7 +72,14 @@ class LiveWeights:
 def _stamp(tensor: Any) -> tuple[Any, ...]:
     sample = tensor.detach().reshape(-1)[:: tensor.numel() // SAMPLES | 1]
     version = 0 if tensor.is_inference() else tensor._version
-    return id(tensor), tensor.data_ptr(), version, tensor.dtype, tensor.shape, tuple(sample.tolist())
+    return (
+        id(tensor),
+        tensor.data_ptr(),
+        version,
+        tensor.dtype,
+        tensor.shape,
+        tuple(sample.tolist()),
+    )
 
 
 def _hash(tensor: Any) -> str:

@@ -3,8 +3,8 @@
     --l2-adapter '{"type": "plugin", "module_path": "pinfold.engines.lmcache", "class_name": "PinfoldL2Adapter",
                    "adapter_params": {"endpoint": "tcp://HOST:7400", "revision": "REVISION"}}'
 
-LMCache submits jobs, is woken by one event per kind of job, and fetches each result once. Only its eviction thread blocks here.
-See `docs/engines/lmcache.md`.
+LMCache submits jobs, is woken by one event per kind of job, and fetches each result once. Only its
+eviction thread blocks here. See `docs/engines/lmcache.md`.
 """
 
 from __future__ import annotations
@@ -27,16 +27,18 @@ from lmcache.v1.distributed.internal_api import L2StoreResult
 from lmcache.v1.distributed.l2_adapters.base import L2AdapterInterface
 from lmcache.v1.platform import create_event_notifier
 
-from ..core.ids import Key, Layout, group_id
-from .chunks import Chunks, block_count, memory_at
-from .identity import check_names, check_version, digest
-from .inventory import Entry, Inventory
+from pinfold.core.ids import Key, Layout, group_id
+from pinfold.engines.chunks import Chunks, block_count, memory_at
+from pinfold.engines.identity import check_names, check_version, digest
+from pinfold.engines.inventory import Entry, Inventory
 
 TESTED: Final = ("0.5.7.post1",)
 KNOWN_MAX: Final = 262_144
 """Chunks in LMCache's accounting. Older ones stay cached, but no longer count."""
 SERDE_BLOCKS: Final = 16
-"""A lookup does not know the size of a serialized chunk, so all have this many blocks: enough for 1 GiB."""
+"""A lookup does not know the size of a serialized chunk, so all have this many blocks: enough for 1
+GiB.
+"""
 
 log = init_logger("lmcache.pinfold")
 
@@ -50,7 +52,9 @@ class Jobs:
         self._submit, self._numbers = submit, numbers
 
     def begin(self, failed: Any, work: Callable[..., Any], *given: Any) -> int:
-        """Start a job and return its ID. `failed` is the result if `work` raises or is cancelled."""
+        """Start a job and return its ID. `failed` is the result if `work` raises or is
+        cancelled.
+        """
         number = next(self._numbers)
         self._submit(work, *given).add_done_callback(partial(self._end, number, failed))
         return number
@@ -64,7 +68,10 @@ class Jobs:
 
 
 class PinfoldL2Adapter(L2AdapterInterface):
-    """Stores LMCache's chunks in a cluster. `docs/engines/lmcache.md` lists the options in `params`."""
+    """Stores LMCache's chunks in a cluster.
+
+    `docs/engines/lmcache.md` lists the options in `params`.
+    """
 
     def __init__(self, params: dict[str, Any], l1_memory_desc: Any = None) -> None:
         super().__init__()
@@ -75,16 +82,23 @@ class PinfoldL2Adapter(L2AdapterInterface):
         check_names(tenant=self._tenant, revision=revision)
         if not revision:
             log.warning(
-                "pinfold: LMCache cannot identify the weights, so models with equal names load each other's KV; "
-                "set the option revision"
+                "pinfold: LMCache cannot identify the weights, so models with equal names load "
+                "each other's KV; set the option revision"
             )
-        self._revision, self._engine = revision or "unidentified", check_version("LMCache", str(__version__), TESTED, log)
+        self._revision, self._engine = (
+            revision or "unidentified",
+            check_version("LMCache", str(__version__), TESTED, log),
+        )
         log.info(
             "pinfold: identity: revision=%s engine=%s layout=%s PYTHONHASHSEED=%s",
-            self._revision, self._engine, self._layout or "per chunk", os.environ.get("PYTHONHASHSEED"),
-        )  # fmt: skip
+            self._revision,
+            self._engine,
+            self._layout or "per chunk",
+            os.environ.get("PYTHONHASHSEED"),
+        )
         self._chunks = Chunks(**options, log=log)
-        self._lookups = ThreadPoolExecutor(1, "pinfold-lookup")  # which do not stand behind transfers
+        # Which do not stand behind transfers.
+        self._lookups = ThreadPoolExecutor(1, "pinfold-lookup")
         self._numbers = count()
         self._stores = Jobs(self._chunks.submit, self._numbers)
         self._finds = Jobs(self._lookups.submit, self._numbers)
@@ -92,25 +106,45 @@ class PinfoldL2Adapter(L2AdapterInterface):
         self._counts: Counter[str] = Counter()
         self._lock = Lock()  # over the two below
         self._locks: dict[Any, list[str]] = {}
-        """LMCache counts the locks of an object; here each belongs to the lookup that has taken it."""
+        """LMCache counts the locks of an object; here each belongs to the lookup that has taken
+        it.
+        """
         self._left: dict[str, int] = {}
         """Locks of each lookup. When there are none any more, what it has found is let go."""
-        self._known = Inventory(self._chunks, KNOWN_MAX, self._notify_keys_stored, self._notify_keys_deleted)
+        self._known = Inventory(
+            self._chunks, KNOWN_MAX, self._notify_keys_stored, self._notify_keys_deleted
+        )
 
     def _key(self, chunk: Any, shapes: Sequence[Any], dtypes: Sequence[Any]) -> Key:
-        """LMCache names an object by all but its layout: a server with another data type would take these bytes for its own."""
+        """LMCache names an object by all but its layout: a server with another data type would take
+        these bytes for its own.
+        """
         layout = self._layout or [list(map(list, shapes)), list(map(str, dtypes))]
-        variant = digest([self._engine, chunk.kv_rank, chunk.object_group_id, chunk.cache_salt, layout])
+        variant = digest(
+            [self._engine, chunk.kv_rank, chunk.object_group_id, chunk.cache_salt, layout]
+        )
         blocks = SERDE_BLOCKS if self._layout else block_count(get_size_bytes(shapes, dtypes))
-        return Key(self._tenant, chunk.model_name, f"{self._revision}#{variant}", Layout(), chunk.chunk_hash.hex(), blocks)
+        return Key(
+            self._tenant,
+            chunk.model_name,
+            f"{self._revision}#{variant}",
+            Layout(),
+            chunk.chunk_hash.hex(),
+            blocks,
+        )
 
     def _places(self, chunks: list[Any], objects: list[Any]) -> list[tuple[Key, list[memoryview]]]:
         """Each chunk's key, and LMCache's memory for it."""
-        layouts = [([], []) if self._layout else (each.get_shapes(), each.get_dtypes()) for each in objects]
+        layouts = [
+            ([], []) if self._layout else (each.get_shapes(), each.get_dtypes()) for each in objects
+        ]
         keys = [self._key(chunk, *layout) for chunk, layout in zip(chunks, layouts, strict=True)]
-        return [(key, [memory_at(each.data_ptr, each.get_size())]) for key, each in zip(keys, objects, strict=True)]
+        return [
+            (key, [memory_at(each.data_ptr, each.get_size())])
+            for key, each in zip(keys, objects, strict=True)
+        ]
 
-    # ---- store -----------------------------------------------------------------------------------------------------
+    # ---- store
 
     def submit_store_task(self, keys: list[Any], objects: list[Any]) -> int:
         return self._stores.begin(L2StoreResult(False, 0), self._store, keys, objects)
@@ -119,24 +153,33 @@ class PinfoldL2Adapter(L2AdapterInterface):
         places = self._places(chunks, objects)
         there = self._chunks.store(places)
         results = zip(chunks, places, there, strict=True)
-        stored = {chunk: Entry(group_id(key), len(memory)) for chunk, (key, [memory]), ok in results if ok}
+        stored = {
+            chunk: Entry(group_id(key), len(memory)) for chunk, (key, [memory]), ok in results if ok
+        }
         return L2StoreResult(all(there), self._known.add(stored))
 
     def pop_completed_store_tasks(self) -> dict[int, L2StoreResult]:
         return {number: self._stores.results.pop(number) for number in list(self._stores.results)}
 
-    # ---- look up and lock ------------------------------------------------------------------------------------------
+    # ---- look up and lock
 
-    def submit_lookup_and_lock_task(self, keys: list[Any], group_layout_descs: dict[int, Any]) -> int:
+    def submit_lookup_and_lock_task(
+        self, keys: list[Any], group_layout_descs: dict[int, Any]
+    ) -> int:
         return self._finds.begin(Bitmap(len(keys)), self._find, keys, group_layout_descs)
 
     def _find(self, chunks: list[Any], layouts: dict[int, Any]) -> Bitmap:
         request = str(next(self._numbers))
         wanted = [layouts[chunk.object_group_id] for chunk in chunks]
         size_bytes = sum(get_size_bytes(layout.shapes, layout.dtypes) for layout in wanted)
-        keys = [self._key(chunk, layout.shapes, layout.dtypes) for chunk, layout in zip(chunks, wanted, strict=True)]
+        keys = [
+            self._key(chunk, layout.shapes, layout.dtypes)
+            for chunk, layout in zip(chunks, wanted, strict=True)
+        ]
         self._chunks.begin(request)
-        there = self._chunks.find(keys, size_bytes, request, chain=len({chunk.object_group_id for chunk in chunks}) == 1)
+        there = self._chunks.find(
+            keys, size_bytes, request, chain=len({chunk.object_group_id for chunk in chunks}) == 1
+        )
         if any(there):
             with self._lock:
                 self._left[request] = sum(there)
@@ -166,23 +209,28 @@ class PinfoldL2Adapter(L2AdapterInterface):
         for request in over:
             self._chunks.end(request)
 
-    # ---- load ------------------------------------------------------------------------------------------------------
+    # ---- load
 
     def submit_load_task(self, keys: list[Any], objects: list[Any]) -> int:
         return self._loads.begin(Bitmap(len(keys)), self._load, keys, objects)
 
     def _load(self, chunks: list[Any], objects: list[Any]) -> Bitmap:
         places = self._places(chunks, objects)
-        # What a serde has made may be smaller than the room for it: then the room is given, not a buffer of the very size.
-        there = self._chunks.load([(key, memory[0] if self._layout else memory) for key, memory in places])
+        # What a serde has made may be smaller than the room for it: then the room is given, not a
+        # buffer of the very size.
+        there = self._chunks.load(
+            [(key, memory[0] if self._layout else memory) for key, memory in places]
+        )
         if any(there):
-            self._notify_keys_accessed([chunk for chunk, is_there in zip(chunks, there, strict=True) if is_there])
+            self._notify_keys_accessed(
+                [chunk for chunk, is_there in zip(chunks, there, strict=True) if is_there]
+            )
         return bitmap(there)
 
     def query_load_result(self, task_id: int) -> Bitmap | None:
         return self._loads.results.pop(task_id, None)
 
-    # ---- the rest --------------------------------------------------------------------------------------------------
+    # ---- the rest
 
     def get_store_event_fd(self) -> int:
         return int(self._stores.event.fileno())
@@ -197,13 +245,25 @@ class PinfoldL2Adapter(L2AdapterInterface):
         return MemoryTags(MemorySegment.STORAGE, MemoryResidency.REMOTE)
 
     def delete(self, keys: list[Any]) -> None:
-        """Evict chunks for LMCache's eviction thread. Locked chunks and those that only other servers stored stay."""
+        """Evict chunks for LMCache's eviction thread.
+
+        Locked chunks and those that only other servers stored stay.
+        """
         known = self._known.select(keys)
         gone = self._chunks.evict([entry.group for entry in known.values()])
-        self._known.remove({chunk: entry for (chunk, entry), is_gone in zip(known.items(), gone, strict=True) if is_gone})
+        self._known.remove(
+            {
+                chunk: entry
+                for (chunk, entry), is_gone in zip(known.items(), gone, strict=True)
+                if is_gone
+            }
+        )
 
     def report_status(self) -> dict[str, Any]:
-        """`chunks` counts outcomes. An unreachable cluster only causes misses, so the adapter stays healthy."""
+        """`chunks` counts outcomes.
+
+        An unreachable cluster only causes misses, so the adapter stays healthy.
+        """
         self._counts += self._chunks.take_counts()
         return {"is_healthy": True, "type": "pinfold", "chunks": dict(self._counts)}
 

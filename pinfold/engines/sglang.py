@@ -3,8 +3,8 @@
     --hicache-storage-backend dynamic --hicache-storage-backend-extra-config '{"backend_name": "pinfold", "interface_v1": 1,
         "module_path": "pinfold.engines.sglang", "class_name": "PinfoldStorage", "endpoint": "tcp://HOST:7400"}'
 
-SGLang calls it from threads that may block. With `interface_v1`, pages move directly between its host pool and the cache.
-See `docs/engines/sglang.md`.
+SGLang calls it from threads that may block. With `interface_v1`, pages move directly between its
+host pool and the cache. See `docs/engines/sglang.md`.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from sglang.srt import runtime_context
 from sglang.srt.mem_cache.hicache_storage import HiCacheStorage, PoolHitPolicy, PoolTransferResult
 from sglang.version import __version__
 
-from ..core.ids import Key, Layout
-from .chunks import Chunks, block_count, memory_at
-from .identity import (
+from pinfold.core.ids import Key, Layout
+from pinfold.engines.chunks import Chunks, block_count, memory_at
+from pinfold.engines.identity import (
     Identity,
     Unidentified,
     Weights,
@@ -48,11 +48,19 @@ class PinfoldStorage(HiCacheStorage):
     """Stores SGLang's pages in a cluster. `docs/engines/sglang.md` lists the options."""
 
     def __init__(self, storage_config: Any, kwargs: Any = None) -> None:
-        options = {name: value for name, value in storage_config.extra_config.items() if name not in THEIRS}
+        options = {
+            name: value for name, value in storage_config.extra_config.items() if name not in THEIRS
+        }
         self._tenant = options.pop("tenant", "default")
-        self._names = {name: options.pop(name, "") for name in ("model", "revision", "revision_file")}
+        self._names = {
+            name: options.pop(name, "") for name in ("model", "revision", "revision_file")
+        }
         self._config = storage_config
-        served = runtime_context.get_serving().served_model_name if _in_server() else storage_config.model_name
+        served = (
+            runtime_context.get_serving().served_model_name
+            if _in_server()
+            else storage_config.model_name
+        )
         self._label = self._names["model"] or served or ""
         self._chunks = Chunks(**options, label=self._label, log=log)
         self._parts = 1
@@ -64,26 +72,59 @@ class PinfoldStorage(HiCacheStorage):
         super().register_mem_pool_host(mem_pool_host)
         pool, config = mem_pool_host, self._config
         direct = bool(config.extra_config.get("interface_v1"))
-        sizes = pool.get_page_buffer_meta(torch.arange(pool.page_size))[1] if direct else [pool.get_dummy_flat_data_page().nbytes]
+        sizes = (
+            pool.get_page_buffer_meta(torch.arange(pool.page_size))[1]
+            if direct
+            else [pool.get_dummy_flat_data_page().nbytes]
+        )
         self._parts, self._blocks = len(sizes), block_count(*sizes)
-        heads = () if getattr(config, "is_rank_replicated", config.is_mla_model) else ("tp_rank", "tp_size")
-        ranks = settings_of(config, *heads, "pp_rank", "pp_size", "attn_cp_rank", "attn_cp_size", "dcp_rank", "dcp_size")
+        heads = (
+            ()
+            if getattr(config, "is_rank_replicated", config.is_mla_model)
+            else ("tp_rank", "tp_size")
+        )
+        ranks = settings_of(
+            config,
+            *heads,
+            "pp_rank",
+            "pp_size",
+            "attn_cp_rank",
+            "attn_cp_size",
+            "dcp_rank",
+            "dcp_size",
+        )
         layout = {"parallel": ranks, "pool": _pool_parts(pool), "interface_v1": direct}
         self.identity = _identity(layout, self._label, **self._names)
 
     def register_mem_host_pool_v2(self, host_pool: Any, host_pool_name: str) -> None:
-        """Register an extra pool of a hybrid model. Unless it is an MLA pool, each rank has its own pages."""
+        """Register an extra pool of a hybrid model.
+
+        Unless it is an MLA pool, each rank has its own pages.
+        """
         name = str(host_pool_name)
         if name not in POOLS:
-            raise ValueError(f"pinfold does not support this model's {name} pool (only {', '.join(POOLS)}); use another backend")
+            raise ValueError(
+                f"pinfold does not support this model's {name} pool (only {', '.join(POOLS)}); "
+                "use another backend"
+            )
         super().register_mem_host_pool_v2(host_pool, host_pool_name)
         if name != "kv":
-            rank = None if type(host_pool).__name__.startswith("MLA") else (self._config.tp_rank, self._config.tp_size)
+            rank = (
+                None
+                if type(host_pool).__name__.startswith("MLA")
+                else (self._config.tp_rank, self._config.tp_size)
+            )
             layout = digest([_pool_parts(host_pool), rank])
-            self._pools[name] = f".{name}.{layout}", block_count(host_pool.get_dummy_flat_data_page().nbytes)
+            self._pools[name] = (
+                f".{name}.{layout}",
+                block_count(host_pool.get_dummy_flat_data_page().nbytes),
+            )
 
     def clear(self) -> None:
-        """Switch to a new identity. Deleting the old pages would not do: another server may still be writing them."""
+        """Switch to a new identity.
+
+        Deleting the old pages would not do: another server may still be writing them.
+        """
         self.identity.reset()
 
     def _key(self, page: str, pool: str = "kv") -> Key:
@@ -100,19 +141,35 @@ class PinfoldStorage(HiCacheStorage):
     def exists(self, key: str) -> bool:
         return self.batch_exists([key]) == 1
 
-    # ---- hybrid models ---------------------------------------------------------------------------------------------
+    # ---- hybrid models
 
-    def batch_exists_v2(self, keys: list[str], pool_transfers: Any = None, extra_info: Any = None) -> Any:
-        """The prefixes that all pools can restore. A window or a recurrent state needs only the last pages of a prefix."""
+    def batch_exists_v2(
+        self, keys: list[str], pool_transfers: Any = None, extra_info: Any = None
+    ) -> Any:
+        """The prefixes that all pools can restore.
+
+        A window or a recurrent state needs only the last pages of a prefix.
+        """
         pages = self.batch_exists(keys, extra_info)
         hits, lengths = {"kv": pages}, list(range(1, pages + 1))
         for transfer in pool_transfers or ():
-            found = self._chunks.find([self._key(key, transfer.name) for key in keys[:pages]], 0, chain=False)
-            needed = max(1, len(transfer.keys or ())) if transfer.hit_policy == PoolHitPolicy.TRAILING_PAGES else pages
+            found = self._chunks.find(
+                [self._key(key, transfer.name) for key in keys[:pages]], 0, chain=False
+            )
+            needed = (
+                max(1, len(transfer.keys or ()))
+                if transfer.hit_policy == PoolHitPolicy.TRAILING_PAGES
+                else pages
+            )
             runs = list(accumulate(found, lambda run, hit: run + 1 if hit else 0, initial=0))
             usable = {length for length, run in enumerate(runs) if run >= min(length, needed)}
-            hits[transfer.name], lengths = max(usable), [length for length in lengths if length in usable]
-        return PoolTransferResult(max(lengths, default=0), {name: count for name, count in hits.items() if count}, lengths)
+            hits[transfer.name], lengths = (
+                max(usable),
+                [length for length in lengths if length in usable],
+            )
+        return PoolTransferResult(
+            max(lengths, default=0), {name: count for name, count in hits.items() if count}, lengths
+        )
 
     def batch_set_v2(self, transfers: list[Any], extra_info: Any = None) -> dict[str, list[bool]]:
         return {transfer.name: self._transfer(transfer, store=True) for transfer in transfers}
@@ -121,14 +178,24 @@ class PinfoldStorage(HiCacheStorage):
         return {transfer.name: self._transfer(transfer, store=False) for transfer in transfers}
 
     def _transfer(self, transfer: Any, *, store: bool) -> list[bool]:
-        pool, keys, indices = self.registered_pools[transfer.name], transfer.keys or [], transfer.host_indices
+        pool, keys, indices = (
+            self.registered_pools[transfer.name],
+            transfer.keys or [],
+            transfer.host_indices,
+        )
         if not keys or indices is None or len(indices) != len(keys) * pool.page_size:
             return [False] * len(keys)
         if transfer.name == "kv" and self._config.extra_config.get("interface_v1"):
             return (self.batch_set_v1 if store else self.batch_get_v1)(keys, indices)
         starts = indices[:: pool.page_size].tolist()
-        pages = [pool.get_data_page(start).contiguous() if store else pool.get_dummy_flat_data_page() for start in starts]
-        chunks = [(self._key(key, transfer.name), [flat(page)]) for key, page in zip(keys, pages, strict=True)]
+        pages = [
+            pool.get_data_page(start).contiguous() if store else pool.get_dummy_flat_data_page()
+            for start in starts
+        ]
+        chunks = [
+            (self._key(key, transfer.name), [flat(page)])
+            for key, page in zip(keys, pages, strict=True)
+        ]
         if store:
             return self._chunks.store(chunks)
         loaded = self._chunks.load(chunks)
@@ -136,31 +203,63 @@ class PinfoldStorage(HiCacheStorage):
             pool.set_from_flat_data_page(start, page)
         return loaded
 
-    # ---- straight from and into the pool ---------------------------------------------------------------------------
+    # ---- straight from and into the pool
 
     def _pages(self, keys: list[str], host_indices: Any) -> list[tuple[Key, list[memoryview]]]:
-        memory = [memory_at(*part) for part in zip(*self.mem_pool_host.get_page_buffer_meta(host_indices), strict=True)]
-        return [(self._key(key), memory[at * self._parts : (at + 1) * self._parts]) for at, key in enumerate(keys)]
+        memory = [
+            memory_at(*part)
+            for part in zip(*self.mem_pool_host.get_page_buffer_meta(host_indices), strict=True)
+        ]
+        return [
+            (self._key(key), memory[at * self._parts : (at + 1) * self._parts])
+            for at, key in enumerate(keys)
+        ]
 
-    def batch_set_v1(self, keys: list[str], host_indices: Any, extra_info: Any = None) -> list[bool]:
+    def batch_set_v1(
+        self, keys: list[str], host_indices: Any, extra_info: Any = None
+    ) -> list[bool]:
         self._chunks.link(list(map(self._key, _prefix(extra_info)[-1:] + keys)))
         return self._chunks.store(self._pages(keys, host_indices))
 
-    def batch_get_v1(self, keys: list[str], host_indices: Any, extra_info: Any = None) -> list[bool]:
+    def batch_get_v1(
+        self, keys: list[str], host_indices: Any, extra_info: Any = None
+    ) -> list[bool]:
         return self._chunks.load(self._pages(keys, host_indices))
 
-    # ---- through pages of their own, which SGLang copies -------------------------------------------------------------
+    # ---- through pages of their own, which SGLang copies
 
-    def batch_set(self, keys: list[str], values: Any = None, target_locations: Any = None, target_sizes: Any = None) -> bool:
+    def batch_set(
+        self,
+        keys: list[str],
+        values: Any = None,
+        target_locations: Any = None,
+        target_sizes: Any = None,
+    ) -> bool:
         self._chunks.link(list(map(self._key, keys)))
         pages = [page.contiguous() for page in values]
-        return all(self._chunks.store([(self._key(key), [flat(page)]) for key, page in zip(keys, pages, strict=True)]))
+        return all(
+            self._chunks.store(
+                [(self._key(key), [flat(page)]) for key, page in zip(keys, pages, strict=True)]
+            )
+        )
 
-    def batch_get(self, keys: list[str], target_locations: Any = None, target_sizes: Any = None) -> list[Any]:
-        there = self._chunks.load([(self._key(key), [flat(page)]) for key, page in zip(keys, target_locations, strict=True)])
-        return [page if is_there else None for page, is_there in zip(target_locations, there, strict=True)]
+    def batch_get(
+        self, keys: list[str], target_locations: Any = None, target_sizes: Any = None
+    ) -> list[Any]:
+        there = self._chunks.load(
+            [
+                (self._key(key), [flat(page)])
+                for key, page in zip(keys, target_locations, strict=True)
+            ]
+        )
+        return [
+            page if is_there else None
+            for page, is_there in zip(target_locations, there, strict=True)
+        ]
 
-    def set(self, key: str, value: Any = None, target_location: Any = None, target_sizes: Any = None) -> bool:
+    def set(
+        self, key: str, value: Any = None, target_location: Any = None, target_sizes: Any = None
+    ) -> bool:
         return self.batch_set([key], [value])
 
     def get(self, key: str, target_location: Any = None, target_sizes: Any = None) -> Any:
@@ -172,12 +271,24 @@ class PinfoldStorage(HiCacheStorage):
 
 
 def _prefix(extra_info: Any) -> list[str]:
-    """The pages before those of a call. SGLang passes them only with `hicache_storage_pass_prefix_keys`."""
+    """The pages before those of a call.
+
+    SGLang passes them only with `hicache_storage_pass_prefix_keys`.
+    """
     return list(getattr(extra_info, "prefix_keys", None) or ())
 
 
 def _pool_parts(pool: Any) -> dict[str, Any]:
-    names = "dtype", "temporal_dtype", "layout", "page_size", "size_per_token", "start_layer", "end_layer", "storage_format_tag"
+    names = (
+        "dtype",
+        "temporal_dtype",
+        "layout",
+        "page_size",
+        "size_per_token",
+        "start_layer",
+        "end_layer",
+        "storage_format_tag",
+    )
     return {"type": type(pool).__name__} | settings_of(pool, *names)
 
 
@@ -190,12 +301,23 @@ def _in_server() -> bool:
     return True
 
 
-def _identity(layout: dict[str, Any], alias: str, *, model: str, revision: str, revision_file: str) -> Identity:
+def _identity(
+    layout: dict[str, Any], alias: str, *, model: str, revision: str, revision_file: str
+) -> Identity:
     if not _in_server():
-        return Identity(alias, layout, lambda: find_weights(""), revision=revision, revision_file=revision_file, log=log)
+        return Identity(
+            alias,
+            layout,
+            lambda: find_weights(""),
+            revision=revision,
+            revision_file=revision_file,
+            log=log,
+        )
     args, draft, started_ns = runtime_context.get_model(), runtime_context.get_spec(), _started_ns()
 
-    def weights(path: str, version: str | None, load_format: str, file: str = "config.json") -> Weights:
+    def weights(
+        path: str, version: str | None, load_format: str, file: str = "config.json"
+    ) -> Weights:
         commit = cached_commit(path, version, args.download_dir, file)
         return find_weights(path, commit, load_format=load_format, loaded_ns=started_ns)
 
@@ -203,33 +325,68 @@ def _identity(layout: dict[str, Any], alias: str, *, model: str, revision: str, 
         "engine": check_version("SGLang", __version__, TESTED, log),
         "config": config_fields(runtime_context.process_model_config().hf_config),
         "model": settings_of(
-            args, "load_format", "model_loader_extra_config", "model_impl", "json_model_override_args", "context_length", "dtype",
-            "quantization", "modelopt_quant", "rl_quant_profile", "kv_cache_dtype", "is_embedding",
+            args,
+            "load_format",
+            "model_loader_extra_config",
+            "model_impl",
+            "json_model_override_args",
+            "context_length",
+            "dtype",
+            "quantization",
+            "modelopt_quant",
+            "rl_quant_profile",
+            "kv_cache_dtype",
+            "is_embedding",
         ),
         "attention": runtime_context.attention_backends(),
         "draft": settings_of(
-            draft, "speculative_algorithm", "speculative_draft_model_quantization", "speculative_draft_kv_cache_dtype",
+            draft,
+            "speculative_algorithm",
+            "speculative_draft_model_quantization",
+            "speculative_draft_kv_cache_dtype",
             "speculative_draft_attention_backend",
         ),
-    }  # fmt: skip
+    }
     try:
         if draft.speculative_draft_model_path not in (None, args.model_path):
             source = draft.speculative_draft_model_path, draft.speculative_draft_model_revision
-            parts["draft"]["weights"] = weights(*source, draft.speculative_draft_load_format or args.load_format)
+            parts["draft"]["weights"] = weights(
+                *source, draft.speculative_draft_load_format or args.load_format
+            )
         if args.quantization_param_path:
             parts["kv_scales"] = weights(args.quantization_param_path, None, "auto")
-        # Page hashes contain an adapter's ID. That is random for adapters loaded later, but only name and path for these.
+        # Page hashes contain an adapter's ID. That is random for adapters loaded later, but only
+        # name and path for these.
         adapters = runtime_context.get_lora().lora_paths or ()
-        parts["lora"] = {each.lora_name: weights(each.lora_path, None, "auto", "adapter_config.json") for each in adapters}
+        parts["lora"] = {
+            each.lora_name: weights(each.lora_path, None, "auto", "adapter_config.json")
+            for each in adapters
+        }
     except Unidentified as error:
-        log.warning("pinfold: not sharing KV with other engines: cannot identify a draft model or adapter: %s", error)
+        log.warning(
+            "pinfold: not sharing KV with other engines: cannot identify a draft model or "
+            "adapter: %s",
+            error,
+        )
         parts["private"] = uuid4().hex
-    log.info("pinfold: PYTHONHASHSEED=%s (SGLang's page hashes do not depend on it)", os.environ.get("PYTHONHASHSEED"))
+    log.info(
+        "pinfold: PYTHONHASHSEED=%s (SGLang's page hashes do not depend on it)",
+        os.environ.get("PYTHONHASHSEED"),
+    )
     identity = Identity(
-        model or args.model_path.rstrip("/"), parts, lambda: weights(args.model_path, args.revision, args.load_format),
-        revision=revision, revision_file=revision_file, loaded_ns=started_ns, dummy=args.load_format == "dummy", log=log,
-    )  # fmt: skip
-    if any({"weight_version", "model_path"} & fields.keys() for _, fields in runtime_context.get_context().overrides_log()):
+        model or args.model_path.rstrip("/"),
+        parts,
+        lambda: weights(args.model_path, args.revision, args.load_format),
+        revision=revision,
+        revision_file=revision_file,
+        loaded_ns=started_ns,
+        dummy=args.load_format == "dummy",
+        log=log,
+    )
+    if any(
+        {"weight_version", "model_path"} & fields.keys()
+        for _, fields in runtime_context.get_context().overrides_log()
+    ):
         identity.make_private("the weights were updated before the storage backend was attached")
     return identity
 
@@ -237,7 +394,11 @@ def _identity(layout: dict[str, Any], alias: str, *, model: str, revision: str, 
 def _started_ns() -> int:
     """When this process started, which was before it loaded any weights."""
     ticks = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[19])
-    return time.time_ns() - time.clock_gettime_ns(time.CLOCK_BOOTTIME) + ticks * 10**9 // os.sysconf("SC_CLK_TCK")
+    return (
+        time.time_ns()
+        - time.clock_gettime_ns(time.CLOCK_BOOTTIME)
+        + ticks * 10**9 // os.sysconf("SC_CLK_TCK")
+    )
 
 
 def flat(page: Any) -> memoryview:

@@ -1,8 +1,9 @@
-"""A persistent prefix cache for `generate()` of Hugging Face transformers. See `docs/engines/transformers.md`.
+"""A persistent prefix cache for `generate()` of Hugging Face transformers. See
+`docs/engines/transformers.md`.
 
-    with pinfold.LocalCache(ssd="10GiB", path="kv-cache") as cache:
-        cached = PrefixCache(model, cache)
-        output = cached.generate(**inputs, max_new_tokens=20)
+with pinfold.LocalCache(ssd="10GiB", path="kv-cache") as cache:
+    cached = PrefixCache(model, cache)
+    output = cached.generate(**inputs, max_new_tokens=20)
 """
 
 from __future__ import annotations
@@ -20,23 +21,42 @@ try:
     import torch
     import transformers
 except ImportError as error:
-    raise ImportError(f"this adapter needs {error.name}: install torch, then pip install 'pinfold[transformers]'") from error
+    raise ImportError(
+        f"this adapter needs {error.name}: install torch, then pip install 'pinfold[transformers]'"
+    ) from error
 
-from ..client import Connection
-from ..client.keys import chain_keys
-from ..client.loop import CallFailed
-from ..core.errors import PinfoldError
-from ..core.ids import Key, Layout, Tier
-from .identity import LOCAL, Identity, Unidentified, Weights, check_names, config_fields, digest
-from .live_weights import LiveWeights
+from pinfold.client import Connection
+from pinfold.client.keys import chain_keys
+from pinfold.client.loop import CallFailed
+from pinfold.core.errors import PinfoldError
+from pinfold.core.ids import Key, Layout, Tier
+from pinfold.engines.identity import (
+    LOCAL,
+    Identity,
+    Unidentified,
+    Weights,
+    check_names,
+    config_fields,
+    digest,
+)
+from pinfold.engines.live_weights import LiveWeights
 
 LOG: Final = logging.getLogger(__name__)
-HARMLESS: Final = frozenset({
-    "input_ids", "attention_mask", "logits_processor", "stopping_criteria", "prefix_allowed_tokens_fn", "streamer", "tokenizer",
-})  # fmt: skip
+HARMLESS: Final = frozenset(
+    {
+        "input_ids",
+        "attention_mask",
+        "logits_processor",
+        "stopping_criteria",
+        "prefix_allowed_tokens_fn",
+        "streamer",
+        "tokenizer",
+    }
+)
 """Arguments of `generate`, besides generation settings, that need no special handling."""
 NOT_CAUSAL: Final = re.compile(
-    r'"(rope_)?type": "(dynamic|longrope)"|"is_causal": false|"use_bidirectional_attention": (true|"all")'
+    r'"(rope_)?type": "(dynamic|longrope)"|"is_causal": false|"use_bidirectional_attention": '
+    r'(true|"all")'
 )
 """Configurations in which a token's KV depends on later tokens or on the prompt's length."""
 _library: Any = transformers  # its exports are lazy
@@ -47,7 +67,10 @@ class _Uncacheable(Exception):
 
 
 class _Model(NamedTuple):
-    """One state of the model. `layers` has an empty (K, V) pair per layer, which gives shapes, dtypes and devices."""
+    """One state of the model.
+
+    `layers` has an empty (K, V) pair per layer, which gives shapes, dtypes and devices.
+    """
 
     state: str
     identity: Identity
@@ -55,7 +78,9 @@ class _Model(NamedTuple):
 
 
 def _empty(like: Any, shape: tuple[int, ...]) -> Any:
-    """`like.new_empty(shape)`, on huge pages where possible: faulting in small pages costs more than filling them."""
+    """`like.new_empty(shape)`, on huge pages where possible: faulting in small pages costs more
+    than filling them.
+    """
     if not like.is_cpu:
         return like.new_empty(shape)
     memory = mmap.mmap(-1, prod(shape) * like.element_size(), mmap.MAP_PRIVATE)
@@ -65,17 +90,26 @@ def _empty(like: Any, shape: tuple[int, ...]) -> Any:
 
 
 class PrefixCache:
-    """Runs `model.generate`, loading the prompt's longest cached prefix from `cache` and storing the rest.
+    """Runs `model.generate`, loading the prompt's longest cached prefix from `cache` and storing
+    the rest.
 
-    `cache` is a `LocalCache` or a connection to a cluster. Prompts are cached in chunks of `chunk_tokens`, under `tenant`. The
-    constructor hashes the weights, so create one object per model and keep it.
+    `cache` is a `LocalCache` or a connection to a cluster. Prompts are cached in chunks of
+    `chunk_tokens`, under `tenant`. The constructor hashes the weights, so create one object per
+    model and keep it.
     """
 
-    def __init__(self, model: Any, cache: Connection, *, chunk_tokens: int = 64, tenant: str = "default") -> None:
+    def __init__(
+        self, model: Any, cache: Connection, *, chunk_tokens: int = 64, tenant: str = "default"
+    ) -> None:
         if not (hasattr(model, "generate") and hasattr(model, "named_modules")):
-            raise TypeError(f"model must be a transformers model with generate(), got {type(model).__name__}")
+            raise TypeError(
+                f"model must be a transformers model with generate(), got {type(model).__name__}"
+            )
         if not isinstance(cache, Connection):
-            raise TypeError(f"cache must be a pinfold.LocalCache or the result of pinfold.connect(), got {type(cache).__name__}")
+            raise TypeError(
+                "cache must be a pinfold.LocalCache or the result of pinfold.connect(), got "
+                f"{type(cache).__name__}"
+            )
         if type(chunk_tokens) is not int or chunk_tokens < 1:
             raise ValueError(f"chunk_tokens must be a positive integer, got {chunk_tokens!r}")
         check_names(tenant=tenant)
@@ -85,7 +119,9 @@ class PrefixCache:
         self._warned: set[str] = set()
         self._known: _Model | None = None
         base = model.get_base_model() if hasattr(model, "get_base_model") else model
-        self._argument = "cache" if "cache" in inspect.signature(base.forward).parameters else "past_key_values"
+        self._argument = (
+            "cache" if "cache" in inspect.signature(base.forward).parameters else "past_key_values"
+        )
         self.refresh()
 
     @property
@@ -94,8 +130,11 @@ class PrefixCache:
         return None if self._known is None else self._known.identity
 
     def refresh(self) -> None:
-        """Hash all weights again. Needed only after changing part of a tensor in a way that torch does not track: through
-        `.data` or NumPy, or in a model that was created in inference mode."""
+        """Hash all weights again.
+
+        Needed only after changing part of a tensor in a way that torch does not track: through
+        `.data` or NumPy, or in a model that was created in inference mode.
+        """
         self._weights = LiveWeights(self.model)
         try:
             self._identify()
@@ -103,20 +142,32 @@ class PrefixCache:
             self._warn(f"running uncached: {reason}")
 
     def generate(self, inputs: Any = None, generation_config: Any = None, **options: Any) -> Any:
-        """Same arguments and result as `model.generate`. A call that cannot be cached correctly runs uncached, and each reason
-        is logged once. Cache failures count as misses."""
+        """Same arguments and result as `model.generate`.
+
+        A call that cannot be cached correctly runs uncached, and each reason is logged once. Cache
+        failures count as misses.
+        """
         self.cached_tokens = 0
         given = {"inputs": inputs, "generation_config": generation_config}
         arguments = options | {name: value for name, value in given.items() if value is not None}
         try:
             known = self._identify()
-            tokens = self._prompt(options.get("input_ids") if inputs is None else inputs, generation_config, options)
+            tokens = self._prompt(
+                options.get("input_ids") if inputs is None else inputs, generation_config, options
+            )
         except (_Uncacheable, Unidentified) as reason:
             self._warn(f"running uncached: {reason}")
             known, tokens = None, []
         if known is None or len(tokens) < self._chunk:
             return self.model.generate(**arguments)
-        chain = chain_keys(tokens, known.identity, Layout(), len(known.layers), chunk_tokens=self._chunk, tenant=self._tenant)
+        chain = chain_keys(
+            tokens,
+            known.identity,
+            Layout(),
+            len(known.layers),
+            chunk_tokens=self._chunk,
+            tenant=self._tenant,
+        )
         past = _library.DynamicCache(config=self.model.config)
         try:
             stored = self._load(chain, len(tokens), known, past)
@@ -137,53 +188,87 @@ class PrefixCache:
             raise _Uncacheable("only decoder-only text models are supported")
         if found := NOT_CAUSAL.search(json.dumps(fields)):
             raise _Uncacheable(f"with {found[0]}, KV depends on the rest of the prompt")
-        if any(each.is_prompt_learning or getattr(each, "alora_invocation_tokens", None) for each in adapters.values()):
+        if any(
+            each.is_prompt_learning or getattr(each, "alora_invocation_tokens", None)
+            for each in adapters.values()
+        ):
             raise _Uncacheable("prompt-learning and activated LoRA adapters are not supported")
         if getattr(model, "is_quantized", False):
             raise _Uncacheable("quantized models are not supported")
         weights = Weights(LOCAL, self._weights.fingerprint())
         parts = {
-            "engine": f"transformers {_library.__version__}", "config": fields, "attention": config._attn_implementation,
-            "autocast": torch.is_autocast_enabled(device) and torch.get_autocast_dtype(device), "device": device,
-            "adapters": {name: each.to_dict() | {"base_model_name_or_path": ""} for name, each in adapters.items()},
-        }  # fmt: skip
+            "engine": f"transformers {_library.__version__}",
+            "config": fields,
+            "attention": config._attn_implementation,
+            "autocast": torch.is_autocast_enabled(device) and torch.get_autocast_dtype(device),
+            "device": device,
+            "adapters": {
+                name: each.to_dict() | {"base_model_name_or_path": ""}
+                for name, each in adapters.items()
+            },
+        }
         state, known = digest([weights, parts, model.device]), self._known
         if known is None or known.state != state:
-            known = self._known = _Model(state, Identity(LOCAL, parts, lambda: weights, log=LOG), self._probe())
+            known = self._known = _Model(
+                state, Identity(LOCAL, parts, lambda: weights, log=LOG), self._probe()
+            )
         return known
 
     def _probe(self) -> list[tuple[Any, Any]]:
-        """Run one token to learn the form of the KV, which a configuration does not reliably give."""
+        """Run one token to learn the form of the KV, which a configuration does not reliably
+        give.
+        """
         unsupported = _Uncacheable("only models with full attention in every layer are supported")
-        if getattr(self.model, "_is_stateful", False) or not self.model._supports_default_dynamic_cache():
+        if (
+            getattr(self.model, "_is_stateful", False)
+            or not self.model._supports_default_dynamic_cache()
+        ):
             raise unsupported
         past = _library.DynamicCache(config=self.model.config)
         if any(type(layer) is not _library.DynamicLayer for layer in past.layers):
             raise unsupported
         with torch.no_grad():
             token = torch.zeros((1, 1), dtype=torch.long, device=self.model.device)
-            self.model(input_ids=token, attention_mask=torch.ones_like(token), use_cache=True, **{self._argument: past})
-        if not past.layers or any(layer.get_seq_length() != 1 or layer.keys.ndim != 4 for layer in past.layers):
+            self.model(
+                input_ids=token,
+                attention_mask=torch.ones_like(token),
+                use_cache=True,
+                **{self._argument: past},
+            )
+        if not past.layers or any(
+            layer.get_seq_length() != 1 or layer.keys.ndim != 4 for layer in past.layers
+        ):
             raise unsupported
         return [(layer.keys[:, :, :0], layer.values[:, :, :0]) for layer in past.layers]
 
     def _prompt(self, ids: Any, generation_config: Any, options: dict[str, Any]) -> list[int]:
         """The prompt's tokens, if they alone determine its KV."""
         config, rest = self.model._prepare_generation_config(generation_config, **options)
-        unknown = [name for name, value in rest.items() if value is not None and name not in HARMLESS]
-        unknown += [name for name in ("cache_implementation", "token_healing", "prefill_chunk_size") if getattr(config, name)]
+        unknown = [
+            name for name, value in rest.items() if value is not None and name not in HARMLESS
+        ]
+        unknown += [
+            name
+            for name in ("cache_implementation", "token_healing", "prefill_chunk_size")
+            if getattr(config, name)
+        ]
         if unknown:
             raise _Uncacheable(f"{', '.join(unknown)} is not supported")
         if not config.use_cache:
             raise _Uncacheable("use_cache is off")
-        if config.get_generation_mode().value not in ("greedy_search", "sample") or config.num_return_sequences > 1:
+        if (
+            config.get_generation_mode().value not in ("greedy_search", "sample")
+            or config.num_return_sequences > 1
+        ):
             raise _Uncacheable("only greedy search and sampling of one sequence are supported")
         if not isinstance(ids, torch.Tensor) or ids.ndim != 2 or len(ids) != 1:
             raise _Uncacheable("only one prompt per call is supported")
         tokens: list[int] = ids[0].tolist()
         mask, ends = options.get("attention_mask"), config.eos_token_id
         if mask is None:  # generate() then masks the padding token, unless it also ends sequences
-            is_padded = config.pad_token_id in tokens and config.pad_token_id not in (ends if isinstance(ends, list) else [ends])
+            is_padded = config.pad_token_id in tokens and config.pad_token_id not in (
+                ends if isinstance(ends, list) else [ends]
+            )
         else:
             is_padded = mask.shape != ids.shape or not (mask == 1).all()
         if is_padded:
@@ -197,35 +282,58 @@ class PrefixCache:
             return 0
         layers, buffers = self._allocate(known, count * self._chunk)
         count = len(self._cache.load_prefix(chain[:count], buffers))
-        self.cached_tokens = length = min(count * self._chunk, prompt_tokens - 1)  # the last token yields the first logits
+        # The last token yields the first logits.
+        self.cached_tokens = length = min(count * self._chunk, prompt_tokens - 1)
         for layer, empty, (keys, values) in zip(past.layers, known.layers, layers, strict=True):
             layer.update(*empty)  # initializes the layer; passing the data would copy it
             layer.keys, layer.values = keys[:, :, :length], values[:, :, :length]
         return count
 
     def _allocate(self, known: _Model, length: int) -> tuple[Any, Any]:
-        """KV tensors by layer, and views of them by chunk. Uniform layers share a tensor, so that a chunk takes one copy."""
-        if len({(each.shape, each.dtype, each.device) for pair in known.layers for each in pair}) == 1:
+        """KV tensors by layer, and views of them by chunk.
+
+        Uniform layers share a tensor, so that a chunk takes one copy.
+        """
+        if (
+            len({(each.shape, each.dtype, each.device) for pair in known.layers for each in pair})
+            == 1
+        ):
             first = known.layers[0][0]
             whole = _empty(first, (len(known.layers), 2, *first.shape[:2], length, first.shape[3]))
             return whole, whole.view(torch.uint8).split(self._chunk, dim=-2)
-        layers = [[each.new_empty((*each.shape[:2], length, each.shape[3])) for each in pair] for pair in known.layers]
+        layers = [
+            [each.new_empty((*each.shape[:2], length, each.shape[3])) for each in pair]
+            for pair in known.layers
+        ]
         return layers, self._chunks(layers)
 
     def _store(self, chain: list[Key], start: int, past: Any) -> None:
         layers = [[layer.keys.contiguous(), layer.values.contiguous()] for layer in past.layers]
         local = self._cache._loop.device
-        tier = Tier.HBM if local is not None and local.tier.device == layers[0][0].device else Tier.DRAM
+        tier = (
+            Tier.HBM
+            if local is not None and local.tier.device == layers[0][0].device
+            else Tier.DRAM
+        )
         try:
-            for result in self._cache.store_chain(chain, self._chunks(layers)[start : len(chain)], start=start, tier=tier):
-                if isinstance(result, CallFailed) and result.refusal.reason != "ManifestMismatch":  # another writer was first
+            for result in self._cache.store_chain(
+                chain, self._chunks(layers)[start : len(chain)], start=start, tier=tier
+            ):
+                # Another writer was first.
+                if isinstance(result, CallFailed) and result.refusal.reason != "ManifestMismatch":
                     raise result
         except PinfoldError as error:
             self._failed(error)
 
     def _chunks(self, layers: list[list[Any]]) -> list[Any]:
-        """For each chunk, one (K, V) pair of views per layer. They are bytes, because K and V can differ in dtype."""
-        split = [zip(*[each.view(torch.uint8).split(self._chunk, dim=2) for each in pair], strict=True) for pair in layers]
+        """For each chunk, one (K, V) pair of views per layer.
+
+        They are bytes, because K and V can differ in dtype.
+        """
+        split = [
+            zip(*[each.view(torch.uint8).split(self._chunk, dim=2) for each in pair], strict=True)
+            for pair in layers
+        ]
         return list(zip(*split, strict=True))
 
     def _failed(self, error: PinfoldError) -> None:

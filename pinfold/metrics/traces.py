@@ -1,7 +1,7 @@
 """Traces by OpenTelemetry. The only module that knows it.
 
-Who wants traces has loaded OpenTelemetry before (`opentelemetry-instrument pinfold node ...`, or the engine's own setup), and has
-chosen where they go. If nobody has, there is no tracer.
+Who wants traces has loaded OpenTelemetry before (`opentelemetry-instrument pinfold node ...`, or
+the engine's own setup), and has chosen where they go. If nobody has, there is no tracer.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import time
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from ..loops.traces import Span, Tracer
+    from pinfold.loops.traces import Span, Tracer
 
 
 def tracer() -> Tracer | None:

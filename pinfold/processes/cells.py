@@ -9,15 +9,18 @@ from typing import Self
 
 from attrs import evolve
 
-from ..loops.roles import ADMIN
-from ..metrics import Flat
-from ..settings.keys import file_of
-from ..settings.sources import CONFIG_NAME, Config, dump, load
-from .cluster import ClusterOptions, LocalCluster
+from pinfold.loops.roles import ADMIN
+from pinfold.metrics import Flat
+from pinfold.processes.cluster import ClusterOptions, LocalCluster
+from pinfold.settings.keys import file_of
+from pinfold.settings.sources import CONFIG_NAME, Config, dump, load
 
 
 class LocalCells:
-    """A context manager. Each cell has its own subfolder of the data and of each shared store. All share one allowlist."""
+    """A context manager.
+
+    Each cell has its own subfolder of the data and of each shared store. All share one allowlist.
+    """
 
     def __init__(self, count: int, options: ClusterOptions, config: Config | None = None) -> None:
         self._count, self.options, self._config = count, options, config or load(options.values)
@@ -26,17 +29,32 @@ class LocalCells:
     def __enter__(self) -> Self:
         options = self.options
         with ExitStack() as stack:
-            self.data = Path(options.data or stack.enter_context(tempfile.TemporaryDirectory(prefix="pinfold-"))).absolute()
+            self.data = Path(
+                options.data or stack.enter_context(tempfile.TemporaryDirectory(prefix="pinfold-"))
+            ).absolute()
             self.config_file, self.keys_folder = self.data / CONFIG_NAME, self.data / "keys"
             host, _, port = options.endpoint.rpartition(":")
             for at in range(self._count):
                 name = f"c{at + 1}"
-                endpoint = f"{host}:{int(port) + at}" if port.isdigit() and int(port) else options.endpoint
-                own = evolve(options, data=options.data and self.data / name, endpoint=endpoint, keys_folder=self.keys_folder)
+                endpoint = (
+                    f"{host}:{int(port) + at}" if port.isdigit() and int(port) else options.endpoint
+                )
+                own = evolve(
+                    options,
+                    data=options.data and self.data / name,
+                    endpoint=endpoint,
+                    keys_folder=self.keys_folder,
+                )
                 self.cells[name] = stack.enter_context(LocalCluster(own, self._config_of(name)))
-            values = {path: value for path, value in self._config.given.items() if path.startswith(("client.", "blocks."))}
+            values = {
+                path: value
+                for path, value in self._config.given.items()
+                if path.startswith(("client.", "blocks."))
+            }
             values |= {"keys.file": str(file_of(self.keys_folder, ADMIN))} if options.keys else {}
-            self.config_file.write_text(dump(values | {"client.endpoints": self.endpoint.split(",")}), encoding="utf-8")
+            self.config_file.write_text(
+                dump(values | {"client.endpoints": self.endpoint.split(",")}), encoding="utf-8"
+            )
             self._stack = stack.pop_all()
         return self
 
@@ -50,15 +68,30 @@ class LocalCells:
                 values[path] = f"{str(value).rstrip('/')}/{name}"
                 if isinstance(value, Path) and value.is_dir():
                     (value / name).mkdir(exist_ok=True)
-        values["directory.cluster"] = values["directory.cluster"] and f"{values['directory.cluster']}-{name}"
-        return evolve(self._config, values=values, origins=self._config.origins | {"etcd.prefix": "--cells"})
+        values["directory.cluster"] = (
+            values["directory.cluster"] and f"{values['directory.cluster']}-{name}"
+        )
+        return evolve(
+            self._config, values=values, origins=self._config.origins | {"etcd.prefix": "--cells"}
+        )
 
     @property
     def endpoint(self) -> str:
         """The cell list."""
-        return ",".join(f"{name}={address}" for name, cell in self.cells.items() for address in cell.endpoint.split(","))
+        return ",".join(
+            f"{name}={address}"
+            for name, cell in self.cells.items()
+            for address in cell.endpoint.split(",")
+        )
 
     def figures(self) -> dict[str, Flat | None]:
         """As `LocalCluster.figures`, by `directory/CELL` and `node/CELL/NAME`."""
-        found = {(name, process): flat for name, cell in list(self.cells.items()) for process, flat in cell.figures().items()}
-        return {f"{process}/".replace("/", f"/{name}/", 1)[:-1]: flat for (name, process), flat in found.items()}
+        found = {
+            (name, process): flat
+            for name, cell in list(self.cells.items())
+            for process, flat in cell.figures().items()
+        }
+        return {
+            f"{process}/".replace("/", f"/{name}/", 1)[:-1]: flat
+            for (name, process), flat in found.items()
+        }

@@ -1,4 +1,5 @@
-"""A whole cluster on this machine: a directory, nodes and a shared store as child processes on loopback.
+"""A whole cluster on this machine: a directory, nodes and a shared store as child processes on
+loopback.
 
     with LocalCluster(ClusterOptions(nodes=("n1", "n2"))) as cluster:       # start() ... stop()
         client = pinfold.connect(cluster.endpoint)
@@ -6,8 +7,9 @@
         cluster.pause("n2"); cluster.resume("n2")                            # SIGSTOP, SIGCONT
         cluster.kill("directory"); cluster.restart("directory")
 
-Every wait is bounded, every process is known and signalled by its own id, and none outlives the process that started it: each
-child watches a pipe whose other end the kernel closes when this process ends, however it ends.
+Every wait is bounded, every process is known and signalled by its own id, and none outlives the
+process that started it: each child watches a pipe whose other end the kernel closes when this
+process ends, however it ends.
 """
 
 from __future__ import annotations
@@ -28,16 +30,16 @@ from typing import Any, Final, Self
 
 from attrs import define, field
 
-from ..core.answers import NodeLine
-from ..core.errors import WorldError
-from ..loops.roles import ADMIN, NODE
-from ..metrics import DIRECTORY, Flat
-from ..settings.keys import file_of, make_keys
-from ..settings.sources import CONFIG_NAME, Config, ConfigError, dump, load
-from ..settings.units import parse_size_bytes
-from ..transport.keys import KeyPair, without_key
-from . import local_etcd, probe
-from .probe import free_port
+from pinfold.core.answers import NodeLine
+from pinfold.core.errors import WorldError
+from pinfold.loops.roles import ADMIN, NODE
+from pinfold.metrics import DIRECTORY, Flat
+from pinfold.processes import local_etcd, probe
+from pinfold.processes.probe import free_port
+from pinfold.settings.keys import file_of, make_keys
+from pinfold.settings.sources import CONFIG_NAME, Config, ConfigError, dump, load
+from pinfold.settings.units import parse_size_bytes
+from pinfold.transport.keys import KeyPair, without_key
 
 ETCD: Final = "etcd"
 START_TRIES: Final = 3
@@ -48,15 +50,20 @@ FIGURES_MS: Final = 1_000
 
 
 class ClusterError(WorldError):
-    """A process of a local cluster failed to start or stop, or is in the wrong state. The message includes its log tail."""
+    """A process of a local cluster failed to start or stop, or is in the wrong state.
+
+    The message includes its log tail.
+    """
 
 
 @define(frozen=True)
 class ClusterOptions:
-    """What the cluster is made of. `values`: settings by path as a flag would say them, `{"node.dram": "8MiB"}`.
+    """What the cluster is made of. `values`: settings by path as a flag would say them,
+    `{"node.dram": "8MiB"}`.
 
-    `data` None: a temporary folder, which `stop` removes. `endpoint` "": a free port for the directory. `stores`: shared stores,
-    made inside `data`, beside those that the configuration has. Times in ms.
+    `data` None: a temporary folder, which `stop` removes. `endpoint` "": a free port for the
+    directory. `stores`: shared stores, made inside `data`, beside those that the configuration has.
+    Times in ms.
     """
 
     nodes: tuple[str, ...] = ("n1", "n2", "n3")
@@ -72,7 +79,9 @@ class ClusterOptions:
     quiet: bool = True
     """The children's logs go to files in `data`; else to our stderr."""
     directories: int = 1
-    """Named `directory`, `directory2`, ... More than one needs etcd: `etcd_members`, or the setting `etcd.endpoints`."""
+    """Named `directory`, `directory2`, ... More than one needs etcd: `etcd_members`, or the setting
+    `etcd.endpoints`.
+    """
     etcd_members: int = 0
     """Members of a local etcd to start, named `etcd1`, `etcd2`, ..."""
     keys_folder: Path | None = None
@@ -130,10 +139,16 @@ class LocalCluster:
 
     def __init__(self, options: ClusterOptions | None = None, config: Config | None = None) -> None:
         self.options = options or ClusterOptions()
-        if DIRECTORY in self.options.nodes or len(set(self.options.nodes)) != len(self.options.nodes) or not self.options.nodes:
+        if (
+            DIRECTORY in self.options.nodes
+            or len(set(self.options.nodes)) != len(self.options.nodes)
+            or not self.options.nodes
+        ):
             raise ConfigError(f"a cluster needs nodes with unique names other than {DIRECTORY!r}")
         self.config = config if config is not None else load(self.options.values)
-        if self.options.directories > 1 and not (self.options.etcd_members or self.config.settings.etcd.endpoints):
+        if self.options.directories > 1 and not (
+            self.options.etcd_members or self.config.settings.etcd.endpoints
+        ):
             raise ConfigError("several directories need etcd: pass --etcd local, or --etcd URL,...")
         self._members: dict[str, Member] = {}
         self._watch: tuple[int, int] | None = None
@@ -145,10 +160,15 @@ class LocalCluster:
         self.start()
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
         self.stop()
 
-    # ---- looking ---------------------------------------------------------------------------------------------
+    # ---- looking
 
     @property
     def directory(self) -> Member:
@@ -167,8 +187,14 @@ class LocalCluster:
     def leader(self) -> str:
         """The name of the directory that serves now. Waits for an election. Raises NoAnswer."""
         counters = dict(probe.status(self.endpoint, self.options.start_ms, self._key).counters)
-        addresses = {name: without_key(member.endpoint).partition("://")[2] for name, member in self.directories.items()}
-        return next((name for name, address in addresses.items() if f"etcd.leader.{address}" in counters), DIRECTORY)
+        addresses = {
+            name: without_key(member.endpoint).partition("://")[2]
+            for name, member in self.directories.items()
+        }
+        return next(
+            (name for name, address in addresses.items() if f"etcd.leader.{address}" in counters),
+            DIRECTORY,
+        )
 
     @property
     def endpoint(self) -> str:
@@ -177,7 +203,9 @@ class LocalCluster:
 
     @property
     def config_file(self) -> Path:
-        """The file with which a client's command line finds this cluster: `pinfold --config FILE ls`."""
+        """The file with which a client's command line finds this cluster:
+        `pinfold --config FILE ls`.
+        """
         return self.data / CONFIG_NAME
 
     @property
@@ -199,24 +227,38 @@ class LocalCluster:
 
     def ended(self) -> list[Member]:
         """Members that do not run although nobody has killed or stopped them."""
-        return [member for member in self._members.values() if member.process is not None and not member.alive]
+        return [
+            member
+            for member in self._members.values()
+            if member.process is not None and not member.alive
+        ]
 
     def figures(self) -> dict[str, Flat | None]:
-        """What each process counts, by the names of `metrics/page.py`; None: it does not answer. For any thread."""
-        found: dict[str, Flat | None] = dict.fromkeys([DIRECTORY, *(f"{NODE}/{name}" for name in self.nodes)])
+        """What each process counts, by the names of `metrics/page.py`; None: it does not answer.
+
+        For any thread.
+        """
+        found: dict[str, Flat | None] = dict.fromkeys(
+            [DIRECTORY, *(f"{NODE}/{name}" for name in self.nodes)]
+        )
         with suppress(probe.NoAnswer):
             if any(member.alive for member in self.directories.values()):
                 found[DIRECTORY] = dict(probe.status(self.endpoint, FIGURES_MS, self._key).counters)
         for name, member in self.nodes.items():
             with suppress(probe.NoAnswer):
                 if member.alive:
-                    found[f"{NODE}/{name}"] = dict(probe.node_status(member.endpoint, FIGURES_MS, self._key).counters)
+                    found[f"{NODE}/{name}"] = dict(
+                        probe.node_status(member.endpoint, FIGURES_MS, self._key).counters
+                    )
         return found
 
-    # ---- life ------------------------------------------------------------------------------------------------
+    # ---- life
 
     def start(self) -> None:
-        """Start everything and wait until the directory has all nodes ready for use. Raises ClusterError; then nothing runs."""
+        """Start everything and wait until the directory has all nodes ready for use.
+
+        Raises ClusterError; then nothing runs.
+        """
         try:
             self._prepare()
             for member in (self._of_kind(ETCD) | self.directories).values():
@@ -233,8 +275,10 @@ class LocalCluster:
             raise
 
     def stop(self) -> None:
-        """End what runs, nodes first; SIGKILL for what does not listen. A temporary folder is removed, so no node writes
-        its memory there at the end. Idempotent."""
+        """End what runs, nodes first; SIGKILL for what does not listen.
+
+        A temporary folder is removed, so no node writes its memory there at the end. Idempotent.
+        """
         for members in [self._of_kind(kind).values() for kind in (NODE, DIRECTORY, ETCD)]:
             for member in members:
                 self._signal(member, signal.SIGCONT)
@@ -278,7 +322,9 @@ class LocalCluster:
         member.paused = False
 
     def restart(self, name: str) -> Member:
-        """A new process with the same data at the same endpoint; one that still runs is ended first. Waits until it serves."""
+        """A new process with the same data at the same endpoint; one that still runs is ended
+        first. Waits until it serves.
+        """
         member = self.member(name)
         if member.alive:
             self.terminate(name)
@@ -287,19 +333,28 @@ class LocalCluster:
         return member
 
     def start_again(self, name: str) -> None:
-        """A new process for a member that has ended, with the same data at the same endpoint. Does not wait until it serves."""
+        """A new process for a member that has ended, with the same data at the same endpoint.
+
+        Does not wait until it serves.
+        """
         self._spawn(self.member(name))
 
     def wait_ready(self, names: Iterable[str] = (), timeout_ms: int = 0) -> None:
-        """Wait until these nodes (by default all that run) are alive and ready for use, as the directory says of their present
-        registration: an earlier process of the name may look alive for as long as its lease. Raises ClusterError."""
+        """Wait until these nodes (by default all that run) are alive and ready for use, as the
+        directory says of their present registration: an earlier process of the name may look alive
+        for as long as its lease. Raises ClusterError.
+        """
         wanted = set(names) or {member.name for member in self.nodes.values() if member.alive}
         until = time.monotonic() + (timeout_ms or self.options.start_ms) / 1_000
         missing = wanted
         while time.monotonic() < until:
             try:
                 lines = probe.status(self.endpoint, 1_000, self._key).nodes
-                missing = wanted - {line.node for line in lines if line.alive and line.ready and self._is_meant(line)}
+                missing = wanted - {
+                    line.node
+                    for line in lines
+                    if line.alive and line.ready and self._is_meant(line)
+                }
             except probe.NoAnswer:
                 continue
             if not missing:
@@ -308,14 +363,18 @@ class LocalCluster:
             time.sleep(STEP_S)
         raise ClusterError(f"these nodes are not ready: {', '.join(sorted(missing))}")
 
-    # ---- inside ----------------------------------------------------------------------------------------------
+    # ---- inside
 
     def _of_kind(self, kind: str) -> dict[str, Member]:
-        return {name: member for name, member in tuple(self._members.items()) if member.kind == kind}
+        return {
+            name: member for name, member in tuple(self._members.items()) if member.kind == kind
+        }
 
     def _etcd_urls(self, source: str = "") -> tuple[str, ...]:
         """The addresses at which the process `source` reaches the local etcd."""
-        return tuple(member.endpoint.replace("tcp", "http") for member in self._of_kind(ETCD).values())
+        return tuple(
+            member.endpoint.replace("tcp", "http") for member in self._of_kind(ETCD).values()
+        )
 
     def _program(self, member: Member) -> list[str]:
         return [sys.executable, "-P", "-m", "pinfold"]
@@ -323,7 +382,10 @@ class LocalCluster:
     def _is_meant(self, line: NodeLine) -> bool:
         """Does the node itself say that it has this registration? Raises NoAnswer."""
         member = self.nodes.get(line.node)
-        return member is not None and probe.node_status(member.endpoint, 1_000, self._key).incarnation == line.incarnation
+        return (
+            member is not None
+            and probe.node_status(member.endpoint, 1_000, self._key).incarnation == line.incarnation
+        )
 
     def _prepare(self) -> None:
         self._temporary = self.options.data is None
@@ -340,31 +402,58 @@ class LocalCluster:
         if self.options.keys:
             self._key = make_keys(self.keys_folder, self.options.nodes)
         if count := self.options.etcd_members:
-            for name, (port, command) in local_etcd.members(self.data, count, self.config.settings.etcd.quota_bytes).items():
-                self._members[name] = Member(name, command, self.data, f"tcp://127.0.0.1:{port}", kind=ETCD)
+            for name, (port, command) in local_etcd.members(
+                self.data, count, self.config.settings.etcd.quota_bytes
+            ).items():
+                self._members[name] = Member(
+                    name, command, self.data, f"tcp://127.0.0.1:{port}", kind=ETCD
+                )
         self._write_config("")
-        for name in (DIRECTORY, *(f"{DIRECTORY}{n}" for n in range(2, self.options.directories + 1))):
-            self._members[name] = Member(name, (DIRECTORY, "--data", str(self.store_folder)), self.data, kind=DIRECTORY)
+        for name in (
+            DIRECTORY,
+            *(f"{DIRECTORY}{n}" for n in range(2, self.options.directories + 1)),
+        ):
+            self._members[name] = Member(
+                name, (DIRECTORY, "--data", str(self.store_folder)), self.data, kind=DIRECTORY
+            )
         self.directory.endpoint = self.options.endpoint
         for name in self.options.nodes:
             if name in self.directories | self._of_kind(ETCD):
-                raise ConfigError(f"a node cannot be named {name!r}: another process of the cluster has that name")
-            self._members[name] = Member(name, ("node", "--name", name, "--data", str(self.data / name)), self.data)
+                raise ConfigError(
+                    f"a node cannot be named {name!r}: another process of the cluster has that name"
+                )
+            self._members[name] = Member(
+                name, ("node", "--name", name, "--data", str(self.data / name)), self.data
+            )
 
     def _write_config(self, endpoint: str) -> None:
-        """What all members and their clients share. Written whole, so that nobody reads half of it."""
+        """What all members and their clients share. Written whole, so that nobody reads half of
+        it.
+        """
         given = self.config.given | load(self.options.values).given
-        given |= {path: value for path, value in self.config.values.items() if path.startswith("stores.")}
+        given |= {
+            path: value for path, value in self.config.values.items() if path.startswith("stores.")
+        }
         for name in self.options.stores:
             given.setdefault(f"stores.{name}.overflow", given.get("directory.spill", False))
             given.setdefault(f"stores.{name}.path", self.data / "stores" / name)
-            given.setdefault(f"stores.{name}.capacity", parse_size_bytes(self.options.store_capacity))
-        given |= {"directory.data": self.store_folder, "directory.metrics": "", "node.metrics": ""}  # one page is for all
-        given |= {"keys.file": str(file_of(self.keys_folder, ADMIN)) if self.options.keys else "", "keys.list": ""}
+            given.setdefault(
+                f"stores.{name}.capacity", parse_size_bytes(self.options.store_capacity)
+            )
+        # One page is for all.
+        given |= {"directory.data": self.store_folder, "directory.metrics": "", "node.metrics": ""}
+        given |= {
+            "keys.file": str(file_of(self.keys_folder, ADMIN)) if self.options.keys else "",
+            "keys.list": "",
+        }
         given |= {"etcd.endpoints": self._etcd_urls()} if self.options.etcd_members else {}
         if endpoint:
             first, *others = endpoint.split(",")
-            given |= {"directory.bind": without_key(first), "client.endpoints": (first, *others), "node.directories": (first,)}
+            given |= {
+                "directory.bind": without_key(first),
+                "client.endpoints": (first, *others),
+                "node.directories": (first,),
+            }
             given |= {"node.standbys": others} if others else {}
         partial = self.config_file.with_suffix(".part")
         partial.write_text(dump(given), encoding="utf-8")
@@ -379,7 +468,11 @@ class LocalCluster:
                 self._await_up(member)
                 return
             except ClusterError:
-                taken = IN_USE in member.last_words() and member.endpoint != self.options.endpoint and member.kind != ETCD
+                taken = (
+                    IN_USE in member.last_words()
+                    and member.endpoint != self.options.endpoint
+                    and member.kind != ETCD
+                )
                 if attempt == START_TRIES or not taken:
                     raise
                 member.endpoint = ""
@@ -391,11 +484,24 @@ class LocalCluster:
         member.starts += 1
         assert self._watch is not None
         reader = self._watch[0]
-        flags = ["--bind", without_key(member.endpoint), "--ready-file", str(member.ready_file), "--parent-fd", str(reader)]
+        flags = [
+            "--bind",
+            without_key(member.endpoint),
+            "--ready-file",
+            str(member.ready_file),
+            "--parent-fd",
+            str(reader),
+        ]
         if self.options.keys:
             role = DIRECTORY if member.kind == DIRECTORY else f"{NODE}:{member.name}"
             flags += ["--key", str(file_of(self.keys_folder, role))]
-        command = [*self._program(member), "--config", str(self.config_file), *member.arguments, *flags]
+        command = [
+            *self._program(member),
+            "--config",
+            str(self.config_file),
+            *member.arguments,
+            *flags,
+        ]
         if member.kind == ETCD:
             command = [*local_etcd.UNTIL_EOF, *member.arguments]
         elif member.kind == DIRECTORY and self.options.etcd_members:
@@ -403,11 +509,17 @@ class LocalCluster:
         stdin = reader if member.kind == ETCD else subprocess.DEVNULL
         log: Any = None if not self.options.quiet else member.log_file.open("ab")
         try:
-            # Its own process group: Ctrl-C is for the process at the terminal, which then ends its children in order.
+            # Its own process group: Ctrl-C is for the process at the terminal, which then ends its
+            # children in order.
             member.process = subprocess.Popen(
-                command, stdin=stdin, stdout=subprocess.DEVNULL, stderr=log, pass_fds=(reader,),
-                env=self.environment(member.name), process_group=0,
-            )  # fmt: skip
+                command,
+                stdin=stdin,
+                stdout=subprocess.DEVNULL,
+                stderr=log,
+                pass_fds=(reader,),
+                env=self.environment(member.name),
+                process_group=0,
+            )
         except OSError as error:
             raise ClusterError(f"cannot start {member.name}: {error.strerror}") from None
         finally:
@@ -428,13 +540,17 @@ class LocalCluster:
             time.sleep(STEP_S)
         self._signal(member, signal.SIGKILL)
         self._end(member, self.options.stop_ms)
-        raise ClusterError(f"{member.name} was not ready within {self.options.start_ms} ms: {member.last_words()}")
+        raise ClusterError(
+            f"{member.name} was not ready within {self.options.start_ms} ms: {member.last_words()}"
+        )
 
     def _raise_for_ended(self, names: Iterable[str]) -> None:
         for name in names:
             member = self.member(name)
             if not member.alive:
-                raise ClusterError(f"{name} exited with code {member.exit_code}: {member.last_words()}")
+                raise ClusterError(
+                    f"{name} exited with code {member.exit_code}: {member.last_words()}"
+                )
 
     def _running(self, name: str) -> Member:
         member = self.member(name)
@@ -447,7 +563,9 @@ class LocalCluster:
             member.process.send_signal(number)
 
     def _end(self, member: Member, timeout_ms: int) -> None:
-        """Wait, then SIGKILL, then wait: a process that can't be killed is a stuck kernel, and said so."""
+        """Wait, then SIGKILL, then wait: a process that can't be killed is a stuck kernel, and said
+        so.
+        """
         if member.process is None:
             return
         for last in (False, True):
@@ -456,13 +574,22 @@ class LocalCluster:
                 return
             except subprocess.TimeoutExpired:
                 if last:
-                    raise ClusterError(f"{member.name} (process {member.process.pid}) did not exit") from None
+                    raise ClusterError(
+                        f"{member.name} (process {member.process.pid}) did not exit"
+                    ) from None
                 self._signal(member, signal.SIGKILL)
 
 
 def _environment() -> dict[str, str]:
-    """Ours, without settings: those of the cluster are in its file. The children import the pinfold that we are."""
-    environment = {name: value for name, value in os.environ.items() if not name.startswith("PINFOLD_")}
+    """Ours, without settings: those of the cluster are in its file.
+
+    The children import the pinfold that we are.
+    """
+    environment = {
+        name: value for name, value in os.environ.items() if not name.startswith("PINFOLD_")
+    }
     root = str(Path(__file__).resolve().parents[2])
-    environment["PYTHONPATH"] = os.pathsep.join(filter(None, (root, environment.get("PYTHONPATH", ""))))
+    environment["PYTHONPATH"] = os.pathsep.join(
+        filter(None, (root, environment.get("PYTHONPATH", "")))
+    )
     return environment

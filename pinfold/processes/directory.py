@@ -1,7 +1,8 @@
-"""A directory as a process: the loop of `loops/directory.py` on an LMDB store and a ZeroMQ wire. The store may keep no records.
+"""A directory as a process: the loop of `pinfold/loops/directory.py` on an LMDB store and a ZeroMQ
+wire. The store may keep no records.
 
-Ends: 0 asked to, 1 the store or the address can't be used, 2 a store that is not ours, 3 commits kept failing, 5 a later term
-has the store, or the store has gone back in time (StoreRegressed).
+Ends: 0 asked to, 1 the store or the address can't be used, 2 a store that is not ours, 3 commits
+kept failing, 5 a later term has the store, or the store has gone back in time (StoreRegressed).
 """
 
 from __future__ import annotations
@@ -10,29 +11,45 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from ..backends.base import MetadataStore, StoreError
-from ..backends.metadata.ceiling import CeilingStore
-from ..core.directory.restoring import floor_at
-from ..core.directory.state import FORMAT, RECORD_TYPES
-from ..core.driver import TermEnded
-from ..loops.directory import DirectoryLoop, Identity
-from ..loops.logs import Log
-from ..loops.roles import Roles
-from ..metrics.traces import tracer
-from ..settings import Settings, wire_limits
-from ..settings.keys import ListFile, list_of, server_key
-from ..transport.keys import DIRECTORY, Guests, KeyPair
-from ..transport.zmq import ServerWire
-from .serving import OPEN, ProcessHost, announce, exit_code_of, is_beyond_loopback, metrics_page
+from pinfold.backends.base import MetadataStore, StoreError
+from pinfold.backends.metadata.ceiling import CeilingStore
+from pinfold.core.directory.recovery.restoration import floor_at
+from pinfold.core.directory.state import FORMAT, RECORD_TYPES
+from pinfold.core.driver import TermEnded
+from pinfold.loops.directory import DirectoryLoop, Identity
+from pinfold.loops.logs import Log
+from pinfold.loops.roles import Roles
+from pinfold.metrics.traces import tracer
+from pinfold.processes.serving import (
+    OPEN,
+    ProcessHost,
+    announce,
+    exit_code_of,
+    is_beyond_loopback,
+    metrics_page,
+)
+from pinfold.settings import Settings, wire_limits
+from pinfold.settings.keys import ListFile, list_of, server_key
+from pinfold.transport.keys import DIRECTORY, Guests, KeyPair
+from pinfold.transport.zmq import ServerWire
 
 
 class DirectoryProcess:
-    """See the module. `open_store` and `make_wire` make its ports: a store of one's own, or, in tests, one that fails."""
+    """See the module.
+
+    `open_store` and `make_wire` make its ports: a store of one's own, or, in tests, one that fails.
+    """
 
     def __init__(
-        self, settings: Settings, log: Log, *, ready_file: str = "", parent_fd: int = -1,
-        open_store: Callable[[], MetadataStore] | None = None, make_wire: Callable[[str], Any] | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        settings: Settings,
+        log: Log,
+        *,
+        ready_file: str = "",
+        parent_fd: int = -1,
+        open_store: Callable[[], MetadataStore] | None = None,
+        make_wire: Callable[[str], Any] | None = None,
+    ) -> None:
         self.settings = settings
         self.log = log
         self._ready_file = ready_file
@@ -43,7 +60,10 @@ class DirectoryProcess:
         self._guests: Guests | None = None
 
     def run(self) -> int:
-        """Serve until asked to end; the exit code. A store that fails is one sentence in the log. Raises CannotBind."""
+        """Serve until asked to end; the exit code.
+
+        A store that fails is one sentence in the log. Raises CannotBind.
+        """
         try:
             return self._run()
         except (StoreError, TermEnded) as error:
@@ -66,10 +86,17 @@ class DirectoryProcess:
 
         with ProcessHost(self._parent_fd) as host:
             loop = DirectoryLoop(
-                self.settings.directory_config(), host, wire, self._open_store, self.log, limits=self.settings.directory_loop(),
-                identity=Identity(own.shard, own.shards, own.cluster or store.identity.store_id, floor),
+                self.settings.directory_config(),
+                host,
+                wire,
+                self._open_store,
+                self.log,
+                limits=self.settings.directory_loop(),
+                identity=Identity(
+                    own.shard, own.shards, own.cluster or store.identity.store_id, floor
+                ),
                 roles=None if self._guests is None else Roles(self._guests),
-            )  # fmt: skip
+            )
             loop.figures.tracer, loop.store = tracer(), store
             if self._guests is None and is_beyond_loopback(own.bind):
                 self.log.warning(OPEN, peer=own.bind)
@@ -86,19 +113,27 @@ class DirectoryProcess:
                 loop.store.close()
 
     def _store(self) -> MetadataStore:
-        from ..backends.metadata.lmdb import LmdbStore
+        from pinfold.backends.metadata.lmdb import LmdbStore
 
         own = self.settings.directory
         store = LmdbStore(
-            own.data, RECORD_TYPES, owner=f"directory/{own.shard}", shard=own.shard, map_bytes_max=own.store_max_bytes,
-            store_id=own.cluster, check=self.settings.directory_config().checks, versions=FORMAT, journal=True,
-        )  # fmt: skip
+            own.data,
+            RECORD_TYPES,
+            owner=f"directory/{own.shard}",
+            shard=own.shard,
+            map_bytes_max=own.store_max_bytes,
+            store_id=own.cluster,
+            check=self.settings.directory_config().checks,
+            versions=FORMAT,
+            journal=True,
+        )
         return store if own.store == "lmdb" else CeilingStore(store, tell=self._tell)
 
     def _tell(self, reason: str) -> None:
         self.log.sparse(
             "ceiling",
-            "failed to persist the next revision range; changes will be refused when the current one runs out",
+            "failed to persist the next revision range; changes will be refused when the current "
+            "one runs out",
             reason=reason,
         )
 
@@ -112,23 +147,38 @@ class DirectoryProcess:
         own = self.settings.directory
         plain = self.settings.keys.plain
         return ServerWire(
-            own.bind, advertise=own.advertise, store_id=store_id, key=self._key, guests=self._guests, plain=plain,
+            own.bind,
+            advertise=own.advertise,
+            store_id=store_id,
+            key=self._key,
+            guests=self._guests,
+            plain=plain,
             limits=wire_limits(own),
-        )  # fmt: skip
+        )
 
     def _announce(self, wire: ServerWire, loop: DirectoryLoop, metrics: str) -> None:
         state = loop.machine.state
-        which = {"cluster": state.cluster, "shard": state.meta.shard, "store_id": state.meta.store_id, "term": state.meta.term}
-        announce({"ready": "directory", "endpoint": wire.address, "metrics": metrics} | which, self._ready_file)
+        which = {
+            "cluster": state.cluster,
+            "shard": state.meta.shard,
+            "store_id": state.meta.store_id,
+            "term": state.meta.term,
+        }
+        announce(
+            {"ready": "directory", "endpoint": wire.address, "metrics": metrics} | which,
+            self._ready_file,
+        )
 
 
 def main(settings: Settings, log: Log, *, ready_file: str = "", parent_fd: int = -1) -> int:
     """Run a directory to its end; the exit code."""
     log = log.bind(shard=settings.directory.shard)
     if settings.directory.shards > 1:
-        log.warning("nodes cannot be shared between shards: run cells instead (docs/operations/cells.md)")
+        log.warning(
+            "nodes cannot be shared between shards: run cells instead (docs/operations/cells.md)"
+        )
     if settings.etcd.endpoints:
-        from .standby import ElectedDirectory
+        from pinfold.processes.standby import ElectedDirectory
 
         return ElectedDirectory(settings, log, ready_file=ready_file, parent_fd=parent_fd).run()
     return DirectoryProcess(settings, log, ready_file=ready_file, parent_fd=parent_fd).run()

@@ -7,28 +7,51 @@ import shutil
 from pathlib import Path
 from typing import Final
 
-from ..settings.sources import ConfigError
-from .probe import free_port
+from pinfold.processes.probe import free_port
+from pinfold.settings.sources import ConfigError
 
 UNTIL_EOF: Final = ("sh", "-c", 'exec 3<&0; (trap "" HUP; read _ <&3; kill -9 0) & exec "$@"', "sh")
-"""Runs a command, and kills its process group when stdin closes. The caller must give it a process group of its own."""
+"""Runs a command, and kills its process group when stdin closes. The caller must give it a process
+group of its own.
+"""
 
 
 def members(data: Path, count: int, quota_bytes: int) -> dict[str, tuple[int, tuple[str, ...]]]:
-    """The client port and command of each member, by name. Ports are kept in `data`, because etcd remembers its peers."""
+    """The client port and command of each member, by name.
+
+    Ports are kept in `data`, because etcd remembers its peers.
+    """
     program, file = shutil.which("etcd"), data / "etcd-ports.json"
     if program is None:
-        raise ConfigError("etcd is not on PATH: install it with `apt install etcd-server` or `conda install -c conda-forge etcd`")
+        raise ConfigError(
+            "etcd is not on PATH: install it with `apt install etcd-server` or `conda install -c "
+            "conda-forge etcd`"
+        )
     if not file.exists():
-        file.write_text(json.dumps({f"etcd{n + 1}": (free_port(), free_port()) for n in range(count)}), encoding="utf-8")
+        file.write_text(
+            json.dumps({f"etcd{n + 1}": (free_port(), free_port()) for n in range(count)}),
+            encoding="utf-8",
+        )
     ports, url = json.loads(file.read_text(encoding="utf-8")), "http://127.0.0.1:{}".format
     cluster = ",".join(f"{name}={url(peer)}" for name, (_, peer) in ports.items())
     return {
-        name: (client, (
-            program, f"--name={name}", f"--data-dir={data / name}", f"--initial-cluster={cluster}",
-            f"--listen-client-urls={url(client)}", f"--advertise-client-urls={url(client)}",
-            f"--listen-peer-urls={url(peer)}", f"--initial-advertise-peer-urls={url(peer)}",
-            f"--quota-backend-bytes={quota_bytes}", "--snapshot-count=5000", "--pre-vote", "--logger=zap", "--log-level=warn",
-        ))
+        name: (
+            client,
+            (
+                program,
+                f"--name={name}",
+                f"--data-dir={data / name}",
+                f"--initial-cluster={cluster}",
+                f"--listen-client-urls={url(client)}",
+                f"--advertise-client-urls={url(client)}",
+                f"--listen-peer-urls={url(peer)}",
+                f"--initial-advertise-peer-urls={url(peer)}",
+                f"--quota-backend-bytes={quota_bytes}",
+                "--snapshot-count=5000",
+                "--pre-vote",
+                "--logger=zap",
+                "--log-level=warn",
+            ),
+        )
         for name, (client, peer) in ports.items()
-    }  # fmt: skip
+    }

@@ -1,8 +1,9 @@
-"""A node as a process: the loop of `loops/node.py` on its tiers, worker threads for disk and stores, and a ZeroMQ wire.
+"""A node as a process: the loop of `pinfold/loops/node.py` on its tiers, worker threads for disk
+and stores, and a ZeroMQ wire.
 
-A life has a boot id that was never used before. It ends when asked to (0; asked twice, at once), when another process has its
-name (5: one that lives had it first, or it was away for longer than its lease), or when its tiers, device or address can't be
-used (1).
+A life has a boot id that was never used before. It ends when asked to (0; asked twice, at once),
+when another process has its name (5: one that lives had it first, or it was away for longer than
+its lease), or when its tiers, device or address can't be used (1).
 """
 
 from __future__ import annotations
@@ -16,30 +17,45 @@ from pathlib import Path
 from threading import Thread
 from typing import Any
 
-from ..backends.tier import ByteTier, FolderTier, Found, TierCorrupt, TierIo, TierLost, TierRefused
-from ..backends.tiers.bytework import ThreadedByteWork
-from ..backends.tiers.dram import DramTier
-from ..backends.tiers.remote import RemoteDirectoryStore
-from ..backends.tiers.shared import Misconfigured
-from ..backends.tiers.ssd import disk_of_a_node
-from ..core.ids import CopyId, NodeName, Peer, Tier
-from ..core.node import Node
-from ..loops.intake import Intake
-from ..loops.leader import LeaderWire
-from ..loops.logs import Log
-from ..loops.node import NodeLoop
-from ..loops.roles import NODE, Roles
-from ..metrics.traces import tracer
-from ..settings import Settings, StoreSettings, wire_limits
-from ..settings.cells import names_cells
-from ..settings.keys import KeyFileError, server_key
-from ..settings.memory import why_too_large
-from ..settings.sources import ConfigError
-from ..settings.stores import open_shared
-from ..transport.keys import Guests, key_of
-from ..transport.landing import keep_frames_on_heap
-from ..transport.zmq import ServerWire
-from .serving import OPEN, ProcessHost, announce, clock_ms, is_beyond_loopback, metrics_page
+from pinfold.backends.tier import (
+    ByteTier,
+    FolderTier,
+    Found,
+    TierCorrupt,
+    TierIo,
+    TierLost,
+    TierRefused,
+)
+from pinfold.backends.tiers.dram import DramTier
+from pinfold.backends.tiers.executor import ThreadedByteWork
+from pinfold.backends.tiers.remote import RemoteDirectoryStore
+from pinfold.backends.tiers.shared import Misconfigured
+from pinfold.backends.tiers.ssd import disk_of_a_node
+from pinfold.core.ids import CopyId, NodeName, Peer, Tier
+from pinfold.core.node import Node
+from pinfold.loops.flow_control import Intake
+from pinfold.loops.leader import LeaderWire
+from pinfold.loops.logs import Log
+from pinfold.loops.node import NodeLoop
+from pinfold.loops.roles import NODE, Roles
+from pinfold.metrics.traces import tracer
+from pinfold.processes.serving import (
+    OPEN,
+    ProcessHost,
+    announce,
+    clock_ms,
+    is_beyond_loopback,
+    metrics_page,
+)
+from pinfold.settings import Settings, StoreSettings, wire_limits
+from pinfold.settings.cells import names_cells
+from pinfold.settings.keys import KeyFileError, server_key
+from pinfold.settings.memory import why_too_large
+from pinfold.settings.sources import ConfigError
+from pinfold.settings.stores import open_shared
+from pinfold.transport.buffers import keep_frames_on_heap
+from pinfold.transport.keys import Guests, key_of
+from pinfold.transport.zmq import ServerWire
 
 READ_AGAIN_S = 1.0
 """Between two tries to read what could not be read at the start."""
@@ -51,13 +67,22 @@ def new_boot(name: str) -> str:
 
 
 class NodeProcess:
-    """See the module. `open_disk` makes the SSD tier, `open_store` a remote store, each of its folder: yours take their place."""
+    """See the module.
+
+    `open_disk` makes the SSD tier, `open_store` a remote store, each of its folder: yours take
+    their place.
+    """
 
     def __init__(
-        self, settings: Settings, log: Log, *, ready_file: str = "", parent_fd: int = -1,
+        self,
+        settings: Settings,
+        log: Log,
+        *,
+        ready_file: str = "",
+        parent_fd: int = -1,
         open_disk: Callable[[Path], FolderTier] = disk_of_a_node,
         open_store: Callable[[Path], FolderTier] = RemoteDirectoryStore,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.settings = settings
         self.log = log
         self.boot = new_boot(settings.node.name)
@@ -79,8 +104,9 @@ class NodeProcess:
             raise ConfigError(why)
         if len(own.directories) > 1 or names_cells(own.directories):
             raise ConfigError(
-                "a node belongs to one directory, so node.directories takes a single address. To shard, run cells with their "
-                "own nodes (docs/operations/cells.md); --cell selects one from a cell list. For failover, pass --standbys"
+                "a node belongs to one directory, so node.directories takes a single address. To "
+                "shard, run cells with their own nodes (docs/operations/cells.md); --cell "
+                "selects one from a cell list. For failover, pass --standbys"
             )
         keep_frames_on_heap()
         with ExitStack() as stack:
@@ -94,9 +120,13 @@ class NodeProcess:
             host = stack.enter_context(self._host)
             loop = self.make_loop(host, wire, bytework)
             loop.figures.tracer = tracer()
-            page = stack.enter_context(metrics_page(own.metrics, f"{NODE}/{own.name}", host, loop.flat))
+            page = stack.enter_context(
+                metrics_page(own.metrics, f"{NODE}/{own.name}", host, loop.flat)
+            )
             loop.begin()
-            self.log.info("serving", peer=wire.address, boot=self.boot, copies=len(loop.machine.state.copies))
+            self.log.info(
+                "serving", peer=wire.address, boot=self.boot, copies=len(loop.machine.state.copies)
+            )
             said = {"ready": "node", "node": own.name, "endpoint": wire.address, "boot": self.boot}
             said["metrics"] = "" if page is None else page.url
             while (code := loop.turn()) is None:
@@ -106,8 +136,15 @@ class NodeProcess:
             return code or int(self._device_is_lost)
 
     def _end_without_device(self, why: str) -> None:
-        """Only another process can use it again. What is in memory alone is written down first, as at every end."""
-        self.log.error("device lost: exiting so that the node can be restarted", device=Tier.HBM.name, reason=why)
+        """Only another process can use it again.
+
+        What is in memory alone is written down first, as at every end.
+        """
+        self.log.error(
+            "device lost: exiting so that the node can be restarted",
+            device=Tier.HBM.name,
+            reason=why,
+        )
         self._device_is_lost = True
         self._host.reason = self._host.reason or why
 
@@ -118,33 +155,66 @@ class NodeProcess:
         if key is None:
             if is_beyond_loopback(own.bind):
                 self.log.warning(OPEN, peer=own.bind)
-            return ServerWire(own.bind, advertise=own.advertise, memory=memory, limits=wire_limits(own))
+            return ServerWire(
+                own.bind, advertise=own.advertise, memory=memory, limits=wire_limits(own)
+            )
         if not all(map(key_of, own.directories + own.standbys)):
-            raise KeyFileError("this node has an access key, so node.directories needs the directory's: tcp://HOST:PORT#KEY")
+            raise KeyFileError(
+                "this node has an access key, so node.directories needs the directory's: "
+                "tcp://HOST:PORT#KEY"
+            )
         guests = self._guests = Guests(directories=own.directories + own.standbys)
         self._roles = roles = Roles(guests)
         return ServerWire(
-            own.bind, advertise=own.advertise, memory=memory, may_read=lambda peer: roles.may_map(peer, own.tenant),
-            key=key, guests=guests, plain=self.settings.keys.plain, limits=wire_limits(own),
-        )  # fmt: skip
+            own.bind,
+            advertise=own.advertise,
+            memory=memory,
+            may_read=lambda peer: roles.may_map(peer, own.tenant),
+            key=key,
+            guests=guests,
+            plain=self.settings.keys.plain,
+            limits=wire_limits(own),
+        )
 
-    def make_loop(self, host: ProcessHost, wire: ServerWire, bytework: ThreadedByteWork) -> NodeLoop:
+    def make_loop(
+        self, host: ProcessHost, wire: ServerWire, bytework: ThreadedByteWork
+    ) -> NodeLoop:
         machine = Node(self.settings.node_config(wire.address), self.boot)
         found: deque[Found] = deque()
-        addresses = list(dict.fromkeys([*machine.config.directories, *map(Peer, self.settings.node.standbys)]))
-        following: Any = LeaderWire(wire, addresses, clock_ms, self._follow) if self.settings.node.standbys else wire
+        addresses = list(
+            dict.fromkeys([*machine.config.directories, *map(Peer, self.settings.node.standbys)])
+        )
+        following: Any = (
+            LeaderWire(wire, addresses, clock_ms, self._follow)
+            if self.settings.node.standbys
+            else wire
+        )
         return NodeLoop(
-            machine, host, following, bytework, self.log, folders=self._folders, found=found, limits=self.settings.node_loop(),
-            roles=self._roles, intake=Intake(machine, wire, self._dram), read_again=lambda unread: Thread(
-                target=self._read_again, args=(unread, found), name="pinfold-read-again", daemon=True
+            machine,
+            host,
+            following,
+            bytework,
+            self.log,
+            folders=self._folders,
+            found=found,
+            limits=self.settings.node_loop(),
+            roles=self._roles,
+            intake=Intake(machine, wire, self._dram),
+            read_again=lambda unread: Thread(
+                target=self._read_again,
+                args=(unread, found),
+                name="pinfold-read-again",
+                daemon=True,
             ).start(),
-        )  # fmt: skip
+        )
 
     def _follow(self, leader: Peer) -> None:
         self.log.info("following a new leader", peer=leader)
         self._guests.teller = leader
 
-    def _open_tiers(self, stack: ExitStack) -> tuple[Mapping[Tier, ByteTier], Mapping[NodeName, ByteTier]]:
+    def _open_tiers(
+        self, stack: ExitStack
+    ) -> tuple[Mapping[Tier, ByteTier], Mapping[NodeName, ByteTier]]:
         rooms = {room.tier: room for room in self.settings.node_config(Peer("")).tiers}
         tiers: dict[Tier, ByteTier] = {}
         if Tier.SSD in rooms:
@@ -153,17 +223,21 @@ class NodeProcess:
                 data.mkdir(parents=True, exist_ok=True)
             except OSError as error:
                 raise TierIo(f"cannot use {data} for the SSD tier: {error.strerror}") from None
-            tiers[Tier.SSD] = self._folders[NodeName(self.settings.node.name)] = self._open_disk(data / "ssd")
+            tiers[Tier.SSD] = self._folders[NodeName(self.settings.node.name)] = self._open_disk(
+                data / "ssd"
+            )
             stack.callback(self._close, tiers[Tier.SSD])
         if Tier.HBM in rooms:
-            from ..backends.tiers.hbm import HbmTier
+            from pinfold.backends.tiers.hbm import HbmTier
 
             tiers[Tier.HBM] = HbmTier(
                 rooms[Tier.HBM].slots, self.settings.node.device, tell_lost=self._end_without_device
-            )  # fmt: skip
+            )
             stack.callback(self._close, tiers[Tier.HBM])
         if Tier.DRAM in rooms:
-            tiers[Tier.DRAM] = self._dram = DramTier(rooms[Tier.DRAM].slots, self.settings.node.name)
+            tiers[Tier.DRAM] = self._dram = DramTier(
+                rooms[Tier.DRAM].slots, self.settings.node.name
+            )
             stack.callback(self._close, tiers[Tier.DRAM])
         stores: dict[NodeName, ByteTier] = {}
         for name, store in self.settings.stores.items():
@@ -176,11 +250,15 @@ class NodeProcess:
         compress = own.compression != "none"
         if self._open_store is not RemoteDirectoryStore and isinstance(own.path, Path):
             if compress:
-                raise ConfigError(f"stores.{name}.compression does not apply to a custom store: remove it")
+                raise ConfigError(
+                    f"stores.{name}.compression does not apply to a custom store: remove it"
+                )
             return self._open_store(own.path)
         store = open_shared(own.path, compress=compress)
         store.scrub_ms = own.scrub_ms
-        store.on_corrupt = lambda why: self.log.warning("deleted a corrupt object", store=name, reason=why)
+        store.on_corrupt = lambda why: self.log.warning(
+            "deleted a corrupt object", store=name, reason=why
+        )
         try:
             store.check()
         except TierIo as error:
@@ -189,7 +267,10 @@ class NodeProcess:
         return store
 
     def _read_again(self, unread: list[CopyId], found: deque[Found]) -> None:
-        """Try until each can be read, or is surely no copy any more. In a thread of its own: a disk that fails may also hang."""
+        """Try until each can be read, or is surely no copy any more.
+
+        In a thread of its own: a disk that fails may also hang.
+        """
         ssd = self._folders[NodeName(self.settings.node.name)]
         while unread:
             time.sleep(READ_AGAIN_S)
@@ -212,4 +293,6 @@ class NodeProcess:
 
 def main(settings: Settings, log: Log, *, ready_file: str = "", parent_fd: int = -1) -> int:
     """Run a node to its end; the exit code."""
-    return NodeProcess(settings, log.bind(node=settings.node.name), ready_file=ready_file, parent_fd=parent_fd).run()
+    return NodeProcess(
+        settings, log.bind(node=settings.node.name), ready_file=ready_file, parent_fd=parent_fd
+    ).run()

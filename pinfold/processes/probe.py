@@ -1,4 +1,6 @@
-"""Before there is a connection: a free port on loopback, and one question to one directory or node, without a session."""
+"""Before there is a connection: a free port on loopback, and one question to one directory or node,
+without a session.
+"""
 
 from __future__ import annotations
 
@@ -9,12 +11,12 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from ..core import answers, commands, requests
-from ..core.errors import WorldError
-from ..core.ids import Peer
-from ..transport.keys import KeyPair, identity_of, without_key
-from ..transport.zmq import ClientWire
-from .serving import clock_ms
+from pinfold.core import answers, commands, requests
+from pinfold.core.errors import WorldError
+from pinfold.core.ids import Peer
+from pinfold.processes.serving import clock_ms
+from pinfold.transport.keys import KeyPair, identity_of, without_key
+from pinfold.transport.zmq import ClientWire
 
 REPEAT_MS: Final = 200
 REACH_S: Final = 1.0
@@ -28,13 +30,25 @@ class NoAnswer(WorldError):
 
 
 def ask(
-    endpoint: str, question: Callable[[Peer, str], commands.Query], timeout_ms: int, key: KeyPair | None = None
+    endpoint: str,
+    question: Callable[[Peer, str], commands.Query],
+    timeout_ms: int,
+    key: KeyPair | None = None,
 ) -> answers.Told:
-    """A directory's answer to `question(client, token)`. `key`: ours. Raises NoAnswer, CannotConnect."""
+    """A directory's answer to `question(client, token)`.
+
+    `key`: ours. Raises NoAnswer, CannotConnect.
+    """
     return _asked(endpoint, question, answers.Told, timeout_ms, key)
 
 
-def _asked(endpoint: str, question: Callable[[Peer, str], Any], kind: type[T], timeout_ms: int, key: KeyPair | None) -> T:
+def _asked(
+    endpoint: str,
+    question: Callable[[Peer, str], Any],
+    kind: type[T],
+    timeout_ms: int,
+    key: KeyPair | None,
+) -> T:
     """Asks again every `REPEAT_MS`. `endpoint` may be several addresses, separated by commas."""
     client = Peer(identity_of(f"probe-{os.urandom(8).hex()}", key))
     until, again_ms = clock_ms() + timeout_ms, 0
@@ -77,10 +91,15 @@ class NoPort(WorldError):
 
 
 def free_port() -> int:
-    """A TCP port at which nobody listens now. Somebody may before it is used: try again then. Raises NoPort."""
+    """A TCP port at which nobody listens now.
+
+    Somebody may before it is used: try again then. Raises NoPort.
+    """
     high, chance = PORT_HIGH, random.SystemRandom()
     try:
-        outgoing = int(Path("/proc/sys/net/ipv4/ip_local_port_range").read_text(encoding="ascii").split()[0])
+        outgoing = int(
+            Path("/proc/sys/net/ipv4/ip_local_port_range").read_text(encoding="ascii").split()[0]
+        )
         high = outgoing - 1 if outgoing > PORT_LOW + 1_000 else PORT_HIGH
     except (OSError, ValueError, IndexError):
         high = PORT_HIGH

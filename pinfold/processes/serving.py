@@ -1,8 +1,10 @@
-"""What the processes share: the clock, signals, the parent's life, the word "ready", and how a process ends.
+"""What the processes share: the clock, signals, the parent's life, the word "ready", and how a
+process ends.
 
-A process is a loop over `wire.poll`. Whatever should end it becomes a readable file descriptor in that poll: a signal (through
-a pipe that the interpreter writes to, because a handler must not take a lock that the loop may hold) and the death of the
-parent that started it (the far end of a pipe, which the kernel closes however the parent dies).
+A process is a loop over `wire.poll`. Whatever should end it becomes a readable file descriptor in
+that poll: a signal (through a pipe that the interpreter writes to, because a handler must not take
+a lock that the loop may hold) and the death of the parent that started it (the far end of a pipe,
+which the kernel closes however the parent dies).
 """
 
 from __future__ import annotations
@@ -24,12 +26,12 @@ from pathlib import Path
 from types import FrameType, TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
-from ..core.errors import WorldError
-from ..loops.logs import Log
-from ..metrics import Flat
+from pinfold.core.errors import WorldError
+from pinfold.loops.logs import Log
+from pinfold.metrics import Flat
 
 if TYPE_CHECKING:
-    from ..metrics.page import Page
+    from pinfold.metrics.endpoint import Page
 
 _PR_SET_PDEATHSIG: Final = 1
 T = TypeVar("T")
@@ -44,9 +46,11 @@ def clock_ms() -> int:
 
 
 class ProcessHost:
-    """This process as its loop sees it (`loops.Host`): its clock, and why it should end, if it should.
+    """This process as its loop sees it (`loops.Host`): its clock, and why it should end, if it
+    should.
 
-    Used as a context manager around the loop; only in the main thread. A second signal ends the process at once.
+    Used as a context manager around the loop; only in the main thread. A second signal ends the
+    process at once.
     """
 
     def __init__(self, parent_fd: int = -1) -> None:
@@ -58,7 +62,9 @@ class ProcessHost:
         self._questions: deque[tuple[Callable[[], Any], Future[Any]]] = deque()
         watched = os.environ.get("WATCHDOG_PID") in (None, str(os.getpid()))
         self._sign_ns = int(os.environ.get("WATCHDOG_USEC", "0")) * 500 if watched else 0
-        """Half of the time after which systemd takes a process without a sign of life for dead; 0: nobody waits for one."""
+        """Half of the time after which systemd takes a process without a sign of life for dead; 0:
+        nobody waits for one.
+        """
         self._signed_ns = 0
 
     def __enter__(self) -> Self:
@@ -71,7 +77,12 @@ class ProcessHost:
             self._be_woken_when_orphaned()
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
         signal.set_wakeup_fd(self._wakeup_before)
         for number, handler in self._before.items():
             signal.signal(number, handler)
@@ -94,7 +105,10 @@ class ProcessHost:
         return bool(self.reason)
 
     def look(self, ready: tuple[int, ...]) -> None:
-        """Take note of which of `fds` can be read. Each turn of a loop comes here, so it is a sign of life."""
+        """Take note of which of `fds` can be read.
+
+        Each turn of a loop comes here, so it is a sign of life.
+        """
         if self._sign_ns and time.monotonic_ns() - self._signed_ns >= self._sign_ns:
             self._signed_ns = time.monotonic_ns()
             tell_supervisor("WATCHDOG=1")
@@ -111,7 +125,9 @@ class ProcessHost:
             self.reason = "the parent process exited"
 
     def ask(self, question: Callable[[], T], timeout_s: float) -> T | None:
-        """From another thread: what `question` says in the loop's own thread; None if the loop does not get to it in time."""
+        """From another thread: what `question` says in the loop's own thread; None if the loop does
+        not get to it in time.
+        """
         answer: Future[T] = Future()
         self._questions.append((question, answer))
         with suppress(OSError, TimeoutError):
@@ -126,29 +142,37 @@ class ProcessHost:
         self.reason = signal.Signals(number).name
 
     def _be_woken_when_orphaned(self) -> None:
-        """Ask the kernel for SIGCONT at the parent's death: it wakes a stopped process, which then sees the closed pipe, and does
-        nothing to a running one. A deadly signal would be wrong: it also comes when the *thread* that started us ends."""
+        """Ask the kernel for SIGCONT at the parent's death: it wakes a stopped process, which then
+        sees the closed pipe, and does nothing to a running one. A deadly signal would be wrong: it
+        also comes when the *thread* that started us ends.
+        """
         with suppress(OSError, AttributeError):
             ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, int(signal.SIGCONT), 0, 0, 0)
 
 
-def metrics_page(address: str, process: str, host: ProcessHost, flat: Callable[[], Flat]) -> AbstractContextManager[Page | None]:
+def metrics_page(
+    address: str, process: str, host: ProcessHost, flat: Callable[[], Flat]
+) -> AbstractContextManager[Page | None]:
     """The page of one process at `address`; "" for none. Raises CannotListen."""
     if not address:
         return nullcontext()
-    from ..metrics.page import Page
+    from pinfold.metrics.endpoint import Page
 
     return Page(address, lambda: {process: host.ask(flat, ANSWER_S)})
 
 
-OPEN: Final = "authentication is off: anyone who can reach this address can read, delete and forge data"
+OPEN: Final = (
+    "authentication is off: anyone who can reach this address can read, delete and forge data"
+)
 """What a process says that listens beyond its machine."""
 
 
 def is_beyond_loopback(bind: str) -> bool:
     """Whether others than processes of this machine reach a server there."""
     host = bind.removeprefix("tcp://").rpartition(":")[0]
-    return bind.startswith("tcp://") and not (host.startswith("127.") or host in ("localhost", "[::1]"))
+    return bind.startswith("tcp://") and not (
+        host.startswith("127.") or host in ("localhost", "[::1]")
+    )
 
 
 def tell_supervisor(word: str) -> None:
@@ -156,7 +180,8 @@ def tell_supervisor(word: str) -> None:
     where = os.environ.get("NOTIFY_SOCKET", "")
     if where:
         with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as ours:
-            ours.setblocking(word != "WATCHDOG=1")  # a supervisor that is slow to read must not stall the server
+            # A supervisor that is slow to read must not stall the server.
+            ours.setblocking(word != "WATCHDOG=1")
             ours.sendto(word.encode(), f"\0{where[1:]}" if where.startswith("@") else where)
 
 
@@ -177,16 +202,20 @@ def announce(what: dict[str, Any], ready_file: str = "") -> None:
 
 
 def take_all_descriptors() -> None:
-    """Each connection needs a file descriptor, and the usual limit is far below the one that we may set for ourselves."""
+    """Each connection needs a file descriptor, and the usual limit is far below the one that we may
+    set for ourselves.
+    """
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     with suppress(ValueError, OSError):
         resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
 
 
 def guarded(log: Log, serve: Callable[[], int]) -> int:
-    """Run a process; what the world does to it is one sentence and an exit code. A bug keeps its traceback.
+    """Run a process; what the world does to it is one sentence and an exit code. A bug keeps its
+    traceback.
 
-    Its loop makes no cycles, and has millions of objects that live long: looking through them would only stop it for a while.
+    Its loop makes no cycles, and has millions of objects that live long: looking through them would
+    only stop it for a while.
     """
     take_all_descriptors()
     gc.disable()
@@ -206,6 +235,8 @@ def exit_code_of(error: BaseException) -> int:
 
 
 def stdout_is_gone() -> None:
-    """Leave stdout alone from now on: its reader has gone, and the interpreter would complain at its end."""
+    """Leave stdout alone from now on: its reader has gone, and the interpreter would complain at
+    its end.
+    """
     with suppress(OSError):
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

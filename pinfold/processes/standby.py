@@ -1,7 +1,8 @@
 """A directory on etcd: a process that alternates between warm standby and leader.
 
-A standby replicates the records and does not listen. Once elected, it runs an ordinary `DirectoryLoop`. When that term ends, it
-resigns and stands by again. It exits only on request, or on an error that waiting cannot fix.
+A standby replicates the records and does not listen. Once elected, it runs an ordinary
+`DirectoryLoop`. When that term ends, it resigns and stands by again. It exits only on request, or
+on an error that waiting cannot fix.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from typing import Final
 
 from attrs import evolve
 
-from ..backends.base import (
+from pinfold.backends.base import (
     StoreCopied,
     StoreDamaged,
     StoreDenied,
@@ -26,49 +27,59 @@ from ..backends.base import (
     StoreMissing,
     StoreVersion,
 )
-from ..backends.metadata.election import Election, clock_s
-from ..backends.metadata.etcd import EtcdStore
-from ..backends.metadata.etcd_allowlist import SharedAllowlist
-from ..core.directory.restoring import floor_at
-from ..core.driver import TermEnded
-from ..core.errors import WorldError
-from ..loops import TURN_MS_MAX
-from ..loops.directory import DirectoryLoop, Identity
-from ..loops.logs import Log
-from ..loops.roles import Roles
-from ..metrics.traces import tracer
-from ..settings import Settings, etcd, wire_limits
-from ..settings.keys import ListFile, list_of, server_key
-from ..settings.sources import ConfigError
-from ..transport.keys import DIRECTORY, Guests, without_key
-from ..transport.zmq import ServerWire
-from .serving import OPEN, ProcessHost, announce, is_beyond_loopback, metrics_page
+from pinfold.backends.metadata.election import Election, clock_s
+from pinfold.backends.metadata.etcd import EtcdStore
+from pinfold.backends.metadata.etcd_allowlist import SharedAllowlist
+from pinfold.core.directory.recovery.restoration import floor_at
+from pinfold.core.driver import TermEnded
+from pinfold.core.errors import WorldError
+from pinfold.loops import TURN_MS_MAX
+from pinfold.loops.directory import DirectoryLoop, Identity
+from pinfold.loops.logs import Log
+from pinfold.loops.roles import Roles
+from pinfold.metrics.traces import tracer
+from pinfold.processes.serving import OPEN, ProcessHost, announce, is_beyond_loopback, metrics_page
+from pinfold.settings import Settings, etcd, wire_limits
+from pinfold.settings.keys import ListFile, list_of, server_key
+from pinfold.settings.sources import ConfigError
+from pinfold.transport.keys import DIRECTORY, Guests, without_key
+from pinfold.transport.zmq import ServerWire
 
 POLL_S: Final = 0.1
 STUCK_S: Final = 60.0
 """A leader whose loop has not turned for this long resigns."""
 IDLE_LEASES: Final = 5
-"""Node leases of silence after which a leader without live nodes resigns. It cannot tell isolation from an idle cluster."""
+"""Node leases of silence after which a leader without live nodes resigns. It cannot tell isolation
+from an idle cluster.
+"""
 FATAL: Final = (StoreCopied, StoreDamaged, StoreForeign, StoreVersion, ConfigError)
 
 
 class ElectedDirectory:
-    """See the module. The election, replication and the allowlist each have a thread, so that none delays another."""
+    """See the module.
 
-    def __init__(self, settings: Settings, log: Log, *, ready_file: str = "", parent_fd: int = -1) -> None:
+    The election, replication and the allowlist each have a thread, so that none delays another.
+    """
+
+    def __init__(
+        self, settings: Settings, log: Log, *, ready_file: str = "", parent_fd: int = -1
+    ) -> None:
         self.settings, self.log = settings, log
         self._ready_file, self._host = ready_file, ProcessHost(parent_fd)
         if settings.directory.bind.endswith(":0"):
             raise ConfigError("a directory on etcd needs a fixed port: pass --bind tcp://HOST:PORT")
         self._key = server_key(settings.keys, DIRECTORY)
-        with self._listen("", None) as wire:  # an unusable address must fail now, not during a failover
+        # An unusable address must fail now, not during a failover.
+        with self._listen("", None) as wire:
             self._address = wire.address
         self._etcd = etcd.connect(settings)
         name = without_key(self._address).partition("://")[2].replace("/", "_")
         self._election = Election(self._etcd, name, settings.etcd.lease_ms / 1_000)
         self._allowlist = SharedAllowlist(self._etcd)
         self._file = None if self._key is None else ListFile(list_of(settings.keys))
-        self._unmerged = self._file() if self._file is not None and self._file.file.exists() else None
+        self._unmerged = (
+            self._file() if self._file is not None and self._file.file.exists() else None
+        )
         self._has_keys = self._key is None
         self._store: EtcdStore | None = None
         self._loop: DirectoryLoop | None = None
@@ -80,7 +91,10 @@ class ElectedDirectory:
     def run(self) -> int:
         """Serve until asked to stop, and return the exit code. Raises WorldError."""
         stop = Event()
-        with self._host as host, metrics_page(self.settings.directory.metrics, DIRECTORY, host, self._flat) as page:
+        with (
+            self._host as host,
+            metrics_page(self.settings.directory.metrics, DIRECTORY, host, self._flat) as page,
+        ):
             campaign = self._repeat(self._campaign, POLL_S, stop)
             self._repeat(self._measure, 5.0, stop)
             self._repeat(self._share_keys, 0.25, stop)
@@ -107,8 +121,14 @@ class ElectedDirectory:
                 store = self._store
                 if self._is_warm and store is not None and not self._announced:
                     self._announced = True
-                    which = {"shard": store.identity.shard, "store_id": store.identity.store_id, "metrics": metrics}
-                    announce({"ready": "directory", "endpoint": self._address} | which, self._ready_file)
+                    which = {
+                        "shard": store.identity.shard,
+                        "store_id": store.identity.store_id,
+                        "metrics": metrics,
+                    }
+                    announce(
+                        {"ready": "directory", "endpoint": self._address} | which, self._ready_file
+                    )
                 if self._is_warm and self._announced and self._election.leading:
                     stop.set()
                 if not follower.is_alive():
@@ -125,10 +145,15 @@ class ElectedDirectory:
         guests = None if self._key is None else Guests(lambda: self._allowlist.roles)
         with store, self._listen(store.identity.store_id, guests) as wire:
             loop = DirectoryLoop(
-                settings.directory_config(), self._host, wire, lambda: store, self.log,
-                limits=evolve(settings.directory_loop(), restarts_max=0), roles=None if guests is None else Roles(guests),
+                settings.directory_config(),
+                self._host,
+                wire,
+                lambda: store,
+                self.log,
+                limits=evolve(settings.directory_loop(), restarts_max=0),
+                roles=None if guests is None else Roles(guests),
                 identity=Identity(own.shard, own.shards, cluster, lambda: floor_at(time.time_ns())),
-            )  # fmt: skip
+            )
             loop.figures.tracer, loop.more_figures = tracer(), self._figures
             if guests is None and is_beyond_loopback(own.bind):
                 self.log.warning(OPEN, peer=own.bind)
@@ -151,14 +176,18 @@ class ElectedDirectory:
         """Return an exit code, or raise the reason to step down."""
         inputs, patience_ms = -1, 0.0  # the first turn sets the patience, even without an input
         while (code := loop.turn()) is None:
-            patience_ms -= min(TURN_MS_MAX, 1_000 * (clock_s() - self._turned_s))  # a stall is not silence
+            # A stall is not silence.
+            patience_ms -= min(TURN_MS_MAX, 1_000 * (clock_s() - self._turned_s))
             self._pulse()
             if not self._election.leading:
                 raise StoreFenced("another directory was elected")
             if inputs != (inputs := loop.figures.counts.get("inputs", 0)):
-                patience_ms = loop.machine.config.node_lease_ms * (1 if loop.machine.state.node_due else IDLE_LEASES)
+                patience_ms = loop.machine.config.node_lease_ms * (
+                    1 if loop.machine.state.node_due else IDLE_LEASES
+                )
             elif patience_ms < 0 and self._election.lags_ms:
-                self._eligible_s = clock_s() + self.settings.etcd.lease_ms / 1_000  # let a standby win the election
+                # Let a standby win the election.
+                self._eligible_s = clock_s() + self.settings.etcd.lease_ms / 1_000
                 raise StoreFenced("no node or client reaches this directory")
         if code == 3:
             raise StoreError(str(loop.store.failure or "etcd is not responding"))
@@ -167,16 +196,21 @@ class ElectedDirectory:
     def _listen(self, store_id: str, guests: Guests | None) -> ServerWire:
         own, plain = self.settings.directory, self.settings.keys.plain
         return ServerWire(
-            own.bind, advertise=own.advertise, store_id=store_id, key=self._key, guests=guests, plain=plain,
+            own.bind,
+            advertise=own.advertise,
+            store_id=store_id,
+            key=self._key,
+            guests=guests,
+            plain=plain,
             limits=wire_limits(own),
-        )  # fmt: skip
+        )
 
     def _pulse(self) -> None:
         self._turned_s = clock_s()
         if self._fatal is not None:
             raise self._fatal
 
-    # ---- background work -------------------------------------------------------------------------------------
+    # ---- background work
 
     def _repeat(self, work: Callable[[], None], pause_s: float, stop: Event) -> Thread:
         def run() -> None:
@@ -185,7 +219,11 @@ class ElectedDirectory:
                     work()
                 except Exception as error:  # noqa: BLE001  the main thread raises it
                     is_misconfigured = isinstance(error, StoreDenied) and not self._announced
-                    if is_misconfigured or isinstance(error, FATAL) or not isinstance(error, WorldError):
+                    if (
+                        is_misconfigured
+                        or isinstance(error, FATAL)
+                        or not isinstance(error, WorldError)
+                    ):
                         self._fatal = error
                     else:
                         self._warn(str(error))
@@ -200,19 +238,30 @@ class ElectedDirectory:
 
     def _campaign(self) -> None:
         is_fit = self._is_warm and clock_s() - self._turned_s < STUCK_S
-        self._election.step(candidate=is_fit, lag_ms=round(1_000 * (clock_s() - self._synced_s)) if is_fit else None)
+        self._election.step(
+            candidate=is_fit, lag_ms=round(1_000 * (clock_s() - self._synced_s)) if is_fit else None
+        )
 
     def _follow(self) -> None:
         begun, data = clock_s(), self.settings.directory.data
         try:
             self._store = self._store or etcd.open_store(
-                self.settings, self._etcd, create=not (data / "data.mdb").exists(), election=self._election, tell=self._warn
+                self.settings,
+                self._etcd,
+                create=not (data / "data.mdb").exists(),
+                election=self._election,
+                tell=self._warn,
             )
             self._store.follow()
         except StoreMissing as error:
-            raise ConfigError(f"{error}, but {data} has one: run `pinfold move-metadata --to etcd`") from None
+            raise ConfigError(
+                f"{error}, but {data} has one: run `pinfold move-metadata --to etcd`"
+            ) from None
         except StoreError as error:
-            self._is_warm, self._store = False, None if isinstance(error, StoreFenced) else self._store
+            self._is_warm, self._store = (
+                False,
+                None if isinstance(error, StoreFenced) else self._store,
+            )
             raise
         self._is_warm, self._synced_s = self._has_keys and begun >= self._eligible_s, begun
 
@@ -228,13 +277,20 @@ class ElectedDirectory:
     def _measure(self) -> None:
         with suppress(StoreDenied):
             status = self._etcd.call("Status")
-            self._usage = {"etcd.bytes.used": status.size, "etcd.bytes.quota": status.quota or self.settings.etcd.quota_bytes}
+            self._usage = {
+                "etcd.bytes.used": status.size,
+                "etcd.bytes.quota": status.quota or self.settings.etcd.quota_bytes,
+            }
 
-    # ---- metrics ---------------------------------------------------------------------------------------------
+    # ---- metrics
 
     def _figures(self) -> dict[str, int]:
         own, is_leader = self._election.name, self._loop is not None
-        lags = {f"etcd.lag_ms.{name}": lag for name, lag in self._election.lags_ms.items() if is_leader and name != own}
+        lags = {
+            f"etcd.lag_ms.{name}": lag
+            for name, lag in self._election.lags_ms.items()
+            if is_leader and name != own
+        }
         return {f"etcd.leader.{own}": int(is_leader)} | lags | self._usage
 
     def _flat(self) -> dict[str, int]:

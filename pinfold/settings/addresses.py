@@ -5,47 +5,77 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from .units import Unclear
+from pinfold.settings.units import Unclear
 
 PORT_MAX: Final = 65_535
 PATHS: Final = frozenset(
-    [f"{section}.{name}" for section in ("directory", "node") for name in ("bind", "advertise", "metrics")]
+    [
+        f"{section}.{name}"
+        for section in ("directory", "node")
+        for name in ("bind", "advertise", "metrics")
+    ]
     + ["node.directories", "node.standbys", "client.endpoints"]
 )
 CELL: Final = re.compile(r"([A-Za-z0-9][A-Za-z0-9_-]{0,62})\s*=(?!\s*(@|[\w-]*\s*=))")
 """The start of an entry in a cell list."""
-_ADDRESS: Final = re.compile(r"(?:([A-Za-z]+)://)?(\[[0-9a-fA-F:]+\]|[\w.*-]{0,253})(?::([0-9]{1,5}))?/?(#.*)?")
+_ADDRESS: Final = re.compile(
+    r"(?:([A-Za-z]+)://)?(\[[0-9a-fA-F:]+\]|[\w.*-]{0,253})(?::([0-9]{1,5}))?/?(#.*)?"
+)
 
 
 def expected(path: str) -> str:
-    return "HOST:PORT, such as 127.0.0.1:9400" if path.endswith("metrics") else "an endpoint such as tcp://127.0.0.1:7400"
+    return (
+        "HOST:PORT, such as 127.0.0.1:9400"
+        if path.endswith("metrics")
+        else "an endpoint such as tcp://127.0.0.1:7400"
+    )
 
 
 def canonical(text: str, path: str = "client.endpoints") -> str:
-    """The form that the setting `path` is used in. As in Go, an empty host means every interface for a listener and this host
-    otherwise. Raises Unclear."""
-    text, is_page, listens = text.strip(), path.endswith("metrics"), path.endswith(("bind", "metrics"))
+    """The form that the setting `path` is used in.
+
+    As in Go, an empty host means every interface for a listener and this host otherwise. Raises
+    Unclear.
+    """
+    text, is_page, listens = (
+        text.strip(),
+        path.endswith("metrics"),
+        path.endswith(("bind", "metrics")),
+    )
     if not text and path.endswith(("advertise", "metrics")):
         return ""
-    if path in ("client.endpoints", "node.directories") and ((cell := CELL.match(text)) or text.startswith("@")):
+    if path in ("client.endpoints", "node.directories") and (
+        (cell := CELL.match(text)) or text.startswith("@")
+    ):
         return f"{cell[1].lower()}={canonical(text[cell.end() :])}" if cell else text
     if text[:6].lower() == "ipc://" and text[6:] and not is_page:
         return f"ipc://{text[6:]}"
     match = _ADDRESS.fullmatch(text)
     if match is None:
-        raise Unclear(text, expected(path), "an IPv6 address needs brackets" if "::" in text and "[" not in text else "")
+        raise Unclear(
+            text,
+            expected(path),
+            "an IPv6 address needs brackets" if "::" in text and "[" not in text else "",
+        )
     scheme, host, port, key = match.groups("")
     for is_wrong, cause in (
-        (scheme.lower() not in ("", "http" if is_page else "tcp"), f"the scheme {scheme} is not supported"),
+        (
+            scheme.lower() not in ("", "http" if is_page else "tcp"),
+            f"the scheme {scheme} is not supported",
+        ),
         (not port, "the host or port is missing"),
         (port and int(port) > PORT_MAX, f"the highest port is {PORT_MAX}"),
         (key and listens, "a listen address has no #KEY"),
         (key and not re.fullmatch(r"#[\w-]{43}", key), "the key after # must have 43 characters"),
-        (path.endswith("advertise") and host in ("", "*", "0.0.0.0", "[::]"), "peers cannot connect to a wildcard"),
+        (
+            path.endswith("advertise") and host in ("", "*", "0.0.0.0", "[::]"),
+            "peers cannot connect to a wildcard",
+        ),
     ):
         if is_wrong:
             raise Unclear(text, expected(path), cause)
     if not host or (is_page and host == "*"):
         host = "0.0.0.0" if listens else "127.0.0.1"
-    host = host if listens and host.lower() != "localhost" else host.lower()  # interface names are case-sensitive
+    # Interface names are case-sensitive.
+    host = host if listens and host.lower() != "localhost" else host.lower()
     return f"{'' if is_page else 'tcp://'}{host}:{int(port)}{key}"

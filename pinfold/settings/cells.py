@@ -1,4 +1,7 @@
-"""The cell list: `NAME=ADDRESS` entries, or `@FILE` with such entries. A name repeats for each standby."""
+"""The cell list: `NAME=ADDRESS` entries, or `@FILE` with such entries.
+
+A name repeats for each standby.
+"""
 
 from __future__ import annotations
 
@@ -7,8 +10,8 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-from .addresses import CELL, canonical
-from .files import read_text
+from pinfold.settings.addresses import CELL, canonical
+from pinfold.settings.files import read_text
 
 Cells = dict[str, tuple[str, ...]]
 """Each cell's directory addresses, in the order listed."""
@@ -17,7 +20,11 @@ ROUTE_BY: Final = ("request", "model", "layer", "group")
 
 
 def entries_of(endpoints: str | Iterable[str]) -> list[str]:
-    return [part.strip() for text in ([endpoints] if isinstance(endpoints, str) else endpoints) for part in text.split(",")]
+    return [
+        part.strip()
+        for text in ([endpoints] if isinstance(endpoints, str) else endpoints)
+        for part in text.split(",")
+    ]
 
 
 def names_cells(entries: Iterable[str]) -> bool:
@@ -31,12 +38,17 @@ def read_cells(endpoints: str | Iterable[str]) -> Cells:
         try:
             text = read_text(Path(entries[0][1:]).expanduser())
         except OSError as error:
-            raise ValueError(f"cannot read the cell list {entries[0][1:]}: {error.strerror}") from None
+            raise ValueError(
+                f"cannot read the cell list {entries[0][1:]}: {error.strerror}"
+            ) from None
         entries = entries_of(re.sub(r"(^|\s)#.*", "", line) for line in text.splitlines())
     cells: Cells = {}
     for entry in filter(None, entries):
         if not CELL.match(entry):
-            raise ValueError(f"invalid cell {entry[:80]!r}: expected NAME=tcp://HOST:PORT, with letters, digits, '-' or '_'")
+            raise ValueError(
+                f"invalid cell {entry[:80]!r}: expected NAME=tcp://HOST:PORT, with letters, "
+                "digits, '-' or '_'"
+            )
         name, _, address = canonical(entry).partition("=")
         if any(address in known for known in cells.values()):
             raise ValueError(f"the cell list contains {address} twice")

@@ -10,7 +10,10 @@ from itertools import pairwise
 
 @cache
 def field_docs(kind: type) -> dict[str, str]:
-    """Return the docstring of each field or enum member that has one, as a single line. Empty if the source is unavailable."""
+    """Return the docstring of each field or enum member that has one, as a single line.
+
+    Empty if the source is unavailable.
+    """
     try:
         (definition,) = ast.parse(inspect.getsource(kind)).body
     except OSError:
@@ -18,6 +21,8 @@ def field_docs(kind: type) -> dict[str, str]:
     found = {}
     for pair in pairwise(ast.iter_child_nodes(definition)):
         match pair:
-            case ast.AnnAssign(ast.Name(name)) | ast.Assign([ast.Name(name)]), ast.Expr(ast.Constant(str(text))):
+            case ast.AnnAssign(ast.Name(name)) | ast.Assign([ast.Name(name)]), ast.Expr(
+                ast.Constant(str(text))
+            ):
                 found[name] = " ".join(text.split())
     return found

@@ -1,4 +1,6 @@
-"""Files that operators edit: read as editors save them, and replaced without changing who can read them."""
+"""Files that operators edit: read as editors save them, and replaced without changing who can read
+them.
+"""
 
 from __future__ import annotations
 
@@ -12,10 +14,15 @@ from typing import Any
 
 
 def read_text(file: Path) -> str:
-    """Decode UTF-8, or UTF-16 with a byte-order mark, with any line ending. Raises OSError or ValueError."""
+    """Decode UTF-8, or UTF-16 with a byte-order mark, with any line ending.
+
+    Raises OSError or ValueError.
+    """
     raw = file.read_bytes()
     try:
-        text = raw.decode("utf-16" if raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig")
+        text = raw.decode(
+            "utf-16" if raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
+        )
     except UnicodeDecodeError as error:
         line = raw.count(b"\n", 0, error.start) + 1
         raise ValueError(f"line {line} has an unknown encoding; save the file as UTF-8") from None
@@ -23,14 +30,19 @@ def read_text(file: Path) -> str:
 
 
 def read_toml(file: Path) -> dict[str, Any]:
-    """As `read_text`. A syntax error quotes its line in ASCII, which reveals curly quotes and non-breaking spaces."""
+    """As `read_text`.
+
+    A syntax error quotes its line in ASCII, which reveals curly quotes and non-breaking spaces.
+    """
     text = read_text(file)
     try:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
         number = re.search(r"at line (\d+)", str(error))
         line = text.split("\n")[int(number[1]) - 1 if number else -1]
-        raise ValueError(f'{error} in {line[:80]!a}; expected [section] or name = "value"') from None
+        raise ValueError(
+            f'{error} in {line[:80]!a}; expected [section] or name = "value"'
+        ) from None
 
 
 def copy_owner(source: Path, target: Path) -> None:
@@ -41,12 +53,17 @@ def copy_owner(source: Path, target: Path) -> None:
 
 
 def replace_text(file: Path, text: str) -> None:
-    """Write atomically and durably, through a symlink, keeping owner, mode and ACL. A new file is private; if root creates it,
-    it belongs to the owner of its folder. Raises OSError."""
+    """Write atomically and durably, through a symlink, keeping owner, mode and ACL.
+
+    A new file is private; if root creates it, it belongs to the owner of its folder. Raises
+    OSError.
+    """
     file = Path(os.path.realpath(file))
     partial = file.with_name(f".{file.name}.{os.urandom(4).hex()}")
     try:
-        with os.fdopen(os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", encoding="utf-8") as stream:
+        with os.fdopen(
+            os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", encoding="utf-8"
+        ) as stream:
             if file.exists():
                 copy_owner(file, partial)
                 shutil.copystat(file, partial)

@@ -3,8 +3,9 @@
     FOLDER/directory.key, node-n1.key, client-team-a.key, admin.key     role, public and secret half; for its owner's eyes alone
     FOLDER/allowed                                                       lines of KEY ROLE
 
-The list is a file, and not in the metadata store: the first key must get in before there is anybody to let it in, and a backup
-that is restored must not let in again who was turned out. The directory reads it again whenever it has changed.
+The list is a file, and not in the metadata store: the first key must get in before there is anybody
+to let it in, and a backup that is restored must not let in again who was turned out. The directory
+reads it again whenever it has changed.
 """
 
 from __future__ import annotations
@@ -19,11 +20,11 @@ from typing import Final
 
 from attrs import define
 
-from ..core.errors import WorldError
-from ..loops.roles import ADMIN, NODE, check_role
-from ..transport.keys import DIRECTORY, KeyPair, raw_of
-from . import KeySettings
-from .files import copy_owner, read_text, replace_text
+from pinfold.core.errors import WorldError
+from pinfold.loops.roles import ADMIN, NODE, check_role
+from pinfold.settings.files import copy_owner, read_text, replace_text
+from pinfold.settings.schema import KeySettings
+from pinfold.transport.keys import DIRECTORY, KeyPair, raw_of
 
 VARIABLE: Final = "PINFOLD_KEYS_FILE"
 LIST_NAME: Final = "allowed"
@@ -57,21 +58,33 @@ def read_key(file: Path) -> OwnKey:
     except OSError as error:
         raise KeyFileError(f"cannot read the key {file}: {error.strerror}") from None
     except (ValueError, KeyError, TypeError, AttributeError) as error:
-        raise KeyFileError(f"{file} is not a pinfold key ({error}): create one with `pinfold keys new`") from None
+        raise KeyFileError(
+            f"{file} is not a pinfold key ({error}): create one with `pinfold keys new`"
+        ) from None
     return OwnKey(said["role"], KeyPair(said["public"], said["secret"]))
 
 
 def write_key(file: Path, role: str, pair: KeyPair) -> None:
-    """A new file. Raises KeyFileError if there is one already: a key that is in use must not be lost."""
-    text = f'# Keep secret: grants the role {role}.\nrole = "{role}"\npublic = "{pair.public}"\nsecret = "{pair.secret}"\n'
+    """A new file.
+
+    Raises KeyFileError if there is one already: a key that is in use must not be lost.
+    """
+    text = (
+        f'# Keep secret: grants the role {role}.\nrole = "{role}"\npublic = "{pair.public}"\n'
+        f'secret = "{pair.secret}"\n'
+    )
     try:
         file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        with os.fdopen(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", encoding="utf-8") as made:
+        with os.fdopen(
+            os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", encoding="utf-8"
+        ) as made:
             made.write(text)
         if os.geteuid() == 0:
             copy_owner(file.parent, file)
     except FileExistsError:
-        raise KeyFileError(f"the key {file} already exists: remove it, or pass another --name") from None
+        raise KeyFileError(
+            f"the key {file} already exists: remove it, or pass another --name"
+        ) from None
     except OSError as error:
         raise KeyFileError(f"cannot write the key {file}: {error.strerror}") from None
 
@@ -82,12 +95,17 @@ def server_key(settings: KeySettings, role: str) -> KeyPair | None:
         return None
     own = read_key(Path(settings.file).expanduser())
     if own.role != role:
-        raise KeyFileError(f"{settings.file} has the role {own.role}, but this process needs {role}")
+        raise KeyFileError(
+            f"{settings.file} has the role {own.role}, but this process needs {role}"
+        )
     return own.pair
 
 
 def client_key(file: str | Path = "") -> KeyPair | None:
-    """That of whoever connects: in `file`, or in the one that the variable names. Raises KeyFileError."""
+    """That of whoever connects: in `file`, or in the one that the variable names.
+
+    Raises KeyFileError.
+    """
     file = file or os.environ.get(VARIABLE, "")
     return read_key(Path(file).expanduser()).pair if file else None
 
@@ -98,8 +116,11 @@ def file_of(folder: Path, name: str) -> Path:
 
 
 def make_key(folder: Path, role: str, name: str = "") -> Path:
-    """A new key in a file of its own, and on the list beside it, unless it is a directory's. Raises KeyFileError."""
-    from ..transport.sockets import new_key
+    """A new key in a file of its own, and on the list beside it, unless it is a directory's.
+
+    Raises KeyFileError.
+    """
+    from pinfold.transport.sockets import new_key
 
     file, pair, listed = file_of(folder, name or role), new_key(), folder / LIST_NAME
     read_list(listed)  # create no key that cannot be listed
@@ -111,22 +132,29 @@ def make_key(folder: Path, role: str, name: str = "") -> Path:
 
 
 def make_keys(folder: Path, nodes: Iterable[str]) -> KeyPair:
-    """See that each process of a cluster with these nodes has a key there, and an admin: this is his. Raises KeyFileError."""
+    """See that each process of a cluster with these nodes has a key there, and an admin: this is
+    his. Raises KeyFileError.
+    """
     for role in (DIRECTORY, ADMIN, *(f"{NODE}:{name}" for name in nodes)):
         if not file_of(folder, role).exists():
             make_key(folder, role)
     return read_key(file_of(folder, ADMIN)).pair
 
 
-# ---- the list ------------------------------------------------------------------------------------------------
+# ---- the list
 
 
 def list_of(settings: KeySettings) -> Path:
-    """Where the list is: beside the directory's key, if nothing else is said. Raises KeyFileError."""
+    """Where the list is: beside the directory's key, if nothing else is said. Raises
+    KeyFileError.
+    """
     if settings.list:
         return Path(settings.list).expanduser()
     if not settings.file:
-        raise KeyFileError("no key allowlist configured: pass --list FILE, or set keys.file to the directory's key file")
+        raise KeyFileError(
+            "no key allowlist configured: pass --list FILE, or set keys.file to the directory's "
+            "key file"
+        )
     return Path(settings.file).expanduser().with_name(LIST_NAME)
 
 
@@ -151,7 +179,9 @@ def read_list(file: Path) -> dict[str, str]:
                 raise ValueError(f"the key already has the role {roles[key]}")
             raw_of(key)
             if role == DIRECTORY:
-                raise ValueError("a directory's key is part of its endpoint and does not belong on the allowlist")
+                raise ValueError(
+                    "a directory's key is part of its endpoint and does not belong on the allowlist"
+                )
         except ValueError as error:
             raise KeyFileError(f"{file}, line {number}: {error}; expected KEY ROLE") from None
         roles[key] = role
@@ -162,7 +192,10 @@ def read_list(file: Path) -> dict[str, str]:
 
 @contextmanager
 def editing(file: Path) -> Iterator[dict[str, str]]:
-    """Yield the roles and write back the changes. Commands take turns, so that none undoes another's revocation."""
+    """Yield the roles and write back the changes.
+
+    Commands take turns, so that none undoes another's revocation.
+    """
     folder = os.open(file.resolve().parent, os.O_RDONLY)
     try:
         fcntl.flock(folder, fcntl.LOCK_EX)
@@ -174,7 +207,10 @@ def editing(file: Path) -> Iterator[dict[str, str]]:
 
 
 def write_list(file: Path, roles: Mapping[str, str]) -> None:
-    """Keep comments and line order. A removed key takes the comment on its own line with it. Raises KeyFileError."""
+    """Keep comments and line order.
+
+    A removed key takes the comment on its own line with it. Raises KeyFileError.
+    """
     if len(roles) > KEYS_MAX:
         raise KeyFileError(f"{file} would have {len(roles)} keys; the limit is {KEYS_MAX}")
     before, lines = read_list(file), list[str]()
@@ -204,13 +240,18 @@ class ListFile:
         self._seen: tuple[int, ...] | None = None
 
     def __call__(self) -> dict[str, str] | None:
-        """None: it has not changed. Raises KeyFileError, once, if it can't be read: then the last one counts."""
+        """None: it has not changed.
+
+        Raises KeyFileError, once, if it can't be read: then the last one counts.
+        """
         stamp = self._stamp()
         if stamp == self._seen:
             return None
         began, self._seen = self._seen is None, stamp
         if not stamp and not began:
-            raise KeyFileError(f"the allowlist {self.file} is missing; the last version stays in effect")
+            raise KeyFileError(
+                f"the allowlist {self.file} is missing; the last version stays in effect"
+            )
         return read_list(self.file)
 
     def _stamp(self) -> tuple[int, ...]:

@@ -1,18 +1,22 @@
-"""Where settings come from: flags, then `PINFOLD_*` variables, then a TOML file, then the defaults; and who said what.
+"""Where settings come from: flags, then `PINFOLD_*` variables, then a TOML file, then the defaults;
+and who said what.
 
     config = load(flags={"client.timeout": "1s"}, environment=os.environ, file="pinfold.toml")
     config.settings.directory.bind
-    config.rows()                     # every key with its value and its origin, for `pinfold config show --origin`
+    config.rows()                     # every key with its value and its origin, for
+                                      `pinfold config show --origin`
 
-    [directory]                       # the file: one table for each section of `settings/__init__.py`
+    [directory]                       # the file: one table for each section of
+                                      `settings/__init__.py`
     bind = "tcp://127.0.0.1:7400"
     node_lease = "3s"
     [stores.shared]
     path = "/mnt/kv"
     capacity = "10GiB"
 
-A key's variable is `PINFOLD_<SECTION>_<KEY>`; `PINFOLD_STORES` and the flag say `name=path,capacity`, several apart by `;`.
-An unknown name is refused, and the refusal names the nearest known one: a misspelt setting must not be ignored in silence.
+A key's variable is `PINFOLD_<SECTION>_<KEY>`; `PINFOLD_STORES` and the flag say
+`name=path,capacity`, several apart by `;`. An unknown name is refused, and the refusal names the
+nearest known one: a misspelt setting must not be ignored in silence.
 """
 
 from __future__ import annotations
@@ -27,15 +31,35 @@ from typing import Any, Final
 
 from attrs import define
 
-from ..core.client.state import Degradation
-from ..core.errors import PinfoldError
-from ..core.ids import SLOT_BYTES
-from . import KEYS, LIMITS, SECTIONS, STORE_KEYS, WATERMARKS, Key, Kind, Settings, StoreSettings, derive_defaults, quotas_of
-from .addresses import PATHS, canonical, expected
-from .addresses import PORT_MAX as PORT_MAX
-from .files import read_toml
-from .stores import location
-from .units import DURATION_HINT, SIZE_HINT, Unclear, parse_duration_ms, parse_size_bytes, show_duration, show_size
+from pinfold.core.client.state import Degradation
+from pinfold.core.errors import PinfoldError
+from pinfold.core.ids import SLOT_BYTES
+from pinfold.settings.addresses import PATHS, canonical, expected
+from pinfold.settings.addresses import PORT_MAX as PORT_MAX
+from pinfold.settings.files import read_toml
+from pinfold.settings.schema import (
+    KEYS,
+    LIMITS,
+    SECTIONS,
+    STORE_KEYS,
+    WATERMARKS,
+    Key,
+    Kind,
+    Settings,
+    StoreSettings,
+    derive_defaults,
+    quotas_of,
+)
+from pinfold.settings.stores import location
+from pinfold.settings.units import (
+    DURATION_HINT,
+    SIZE_HINT,
+    Unclear,
+    parse_duration_ms,
+    parse_size_bytes,
+    show_duration,
+    show_size,
+)
 
 CONFIG_NAME: Final = "pinfold.toml"
 PREFIX: Final = "PINFOLD_"
@@ -43,17 +67,33 @@ FILE_VARIABLE: Final = "PINFOLD_CONFIG"
 STORES_VARIABLE: Final = "PINFOLD_STORES"
 OTHER_VARIABLES: Final = frozenset({FILE_VARIABLE, STORES_VARIABLE, "PINFOLD_TRACES"})
 
-SERVICE_LINK: Final = re.compile(r".*_(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT(_\d+_(TCP|UDP|SCTP)(_\w+)?)?)")
-"""What Kubernetes puts into every container for a service whose name begins with `pinfold`: not meant for us."""
+SERVICE_LINK: Final = re.compile(
+    r".*_(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT(_\d+_(TCP|UDP|SCTP)(_\w+)?)?)"
+)
+"""What Kubernetes puts into every container for a service whose name begins with `pinfold`: not
+meant for us.
+"""
 
 NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,127}")
 """Nodes and stores: they become parts of file names, flags and log lines."""
 TEXT_MAX: Final = 4_096
-FLAGS: Final = {"true": True, "1": True, "yes": True, "on": True, "false": False, "0": False, "no": False, "off": False}
+FLAGS: Final = {
+    "true": True,
+    "1": True,
+    "yes": True,
+    "on": True,
+    "false": False,
+    "0": False,
+    "no": False,
+    "off": False,
+}
 
 
 class ConfigError(PinfoldError):
-    """A setting is unknown, malformed or out of range. The message gives its source and the expected value."""
+    """A setting is unknown, malformed or out of range.
+
+    The message gives its source and the expected value.
+    """
 
     exit_code = 2
 
@@ -83,16 +123,20 @@ class Config:
         return rows
 
     def toml(self, *, only_set: bool = True) -> str:
-        """As a file that `load` reads to the same values; without those that are defaults anyway."""
+        """As a file that `load` reads to the same values; without those that are defaults
+        anyway.
+        """
         return dump(self.given if only_set else self.values)
 
     @property
     def given(self) -> dict[str, Any]:
         """The values that somebody has set."""
-        return {path: value for path, value in self.values.items() if self.origins[path] != "default"}
+        return {
+            path: value for path, value in self.values.items() if self.origins[path] != "default"
+        }
 
 
-# ---- one value -----------------------------------------------------------------------------------------------
+# ---- one value
 
 
 def key_at(path: str) -> Key:
@@ -119,7 +163,13 @@ def _expected(key: Key) -> str:
         return expected(key.path)
     if key.kind is Kind.CHOICE:
         return "one of " + ", ".join(key.choices)
-    return DURATION_HINT if key.kind is Kind.DURATION else SIZE_HINT if key.kind is Kind.SIZE else str(key.kind.value)
+    return (
+        DURATION_HINT
+        if key.kind is Kind.DURATION
+        else SIZE_HINT
+        if key.kind is Kind.SIZE
+        else str(key.kind.value)
+    )
 
 
 def _text_to_plain(key: Key, text: str) -> Any:
@@ -162,20 +212,31 @@ def _text(key: Key, text: str) -> str:
 
 
 def name_of(text: str) -> str:
-    """The name of a setting or section, typed in any case, with spaces around it or hyphens in it."""
+    """The name of a setting or section, typed in any case, with spaces around it or hyphens in
+    it.
+    """
     return text.strip().lower().replace("-", "_")
 
 
 def read(key: Key, plain: Any, where: str, *, text: bool = True) -> Any:
-    """The checked value of what `where` says for `key`, as text or as a TOML value. Raises ConfigError."""
+    """The checked value of what `where` says for `key`, as text or as a TOML value.
+
+    Raises ConfigError.
+    """
     try:
         value = _plain_to_value(key, str(plain) if text else plain)
     except (ValueError, KeyError) as error:
         nearest = difflib.get_close_matches(str(plain), key.choices, 1) if key.choices else []
         hint = f"; did you mean {nearest[0]!r}?" if nearest else getattr(error, "cause", "")
-        raise ConfigError(f"{where}: {key.path} must be {_expected(key)}, not {_quote(plain)}{hint}") from None
+        raise ConfigError(
+            f"{where}: {key.path} must be {_expected(key)}, not {_quote(plain)}{hint}"
+        ) from None
     if key.kind in (Kind.COUNT, Kind.DURATION, Kind.SIZE) and not key.low <= value <= key.high:
-        limits = f"at least {show(key, key.low)}" if value < key.low else f"at most {show(key, key.high)}"
+        limits = (
+            f"at least {show(key, key.low)}"
+            if value < key.low
+            else f"at most {show(key, key.high)}"
+        )
         raise ConfigError(f"{where}: {key.path} must be {limits}, not {_quote(plain)}")
     return value
 
@@ -194,11 +255,13 @@ def unknown(where: str, what: str, name: str, known: Iterable[str]) -> ConfigErr
     return ConfigError(f"{where}: unknown {what} {name!r}{hint}")
 
 
-# ---- the sources ---------------------------------------------------------------------------------------------
+# ---- the sources
 
 
 class _Gathered:
-    """Values and origins; a source that is asked later does not replace what an earlier one has said."""
+    """Values and origins; a source that is asked later does not replace what an earlier one has
+    said.
+    """
 
     def __init__(self) -> None:
         self.values: dict[str, Any] = {}
@@ -214,13 +277,19 @@ class _Gathered:
 
     def store(self, name: str, table: Mapping[str, Any], origin: str, *, text: bool) -> None:
         if not NAME.fullmatch(name):
-            raise ConfigError(f"{origin}: invalid store name {name!r}: use letters, digits, '-', '_' and '.'")
+            raise ConfigError(
+                f"{origin}: invalid store name {name!r}: use letters, digits, '-', '_' and '.'"
+            )
         self.stores[name] = None
         for key_name, plain in table.items():
             key = STORE_KEYS.get(name_of(key_name))
             if key is None:
                 raise unknown(f"{origin} [stores.{name}]", "key", key_name, STORE_KEYS)
-            self.say(f"stores.{name}.{key.name}", read(key, plain, f"{origin} [stores.{name}]", text=text), origin)
+            self.say(
+                f"stores.{name}.{key.name}",
+                read(key, plain, f"{origin} [stores.{name}]", text=text),
+                origin,
+            )
 
     def store_texts(self, text: str, origin: str) -> None:
         for part in filter(None, (part.strip() for part in text.split(";"))):
@@ -230,11 +299,22 @@ class _Gathered:
             if not name or not path or re.search(r"(?i)[a-z]\s*,", capacity):
                 forms = "name=path or name=path,capacity or name=path,capacity,zstd"
                 raise ConfigError(f"{origin}: a store is written as {forms}, not {part!r}")
-            table = {"path": path, "capacity": capacity, "compression": "zstd" if compressed else ""}
-            self.store(name.strip(), {key: value for key, value in table.items() if value}, origin, text=True)
+            table = {
+                "path": path,
+                "capacity": capacity,
+                "compression": "zstd" if compressed else "",
+            }
+            self.store(
+                name.strip(),
+                {key: value for key, value in table.items() if value},
+                origin,
+                text=True,
+            )
 
 
-def _take_flags(gathered: _Gathered, flags: Mapping[str, str | None], names: Mapping[str, str]) -> None:
+def _take_flags(
+    gathered: _Gathered, flags: Mapping[str, str | None], names: Mapping[str, str]
+) -> None:
     for path, text in flags.items():
         if text is None:
             continue
@@ -245,7 +325,12 @@ def _take_flags(gathered: _Gathered, flags: Mapping[str, str | None], names: Map
         section, _, name = name_of(path).partition(".")
         key = KEYS.get(section, {}).get(name)
         if key is None:
-            raise unknown(origin, "key", path, [known.path for keys in KEYS.values() for known in keys.values()])
+            raise unknown(
+                origin,
+                "key",
+                path,
+                [known.path for keys in KEYS.values() for known in keys.values()],
+            )
         gathered.say(key.path, read(key, text, origin, text=True), origin)
 
 
@@ -257,7 +342,11 @@ def _take_environment(gathered: _Gathered, environment: Mapping[str, str]) -> No
             gathered.say(key.path, read(key, text, variable, text=True), variable)
         elif variable == STORES_VARIABLE:
             gathered.store_texts(text, variable)
-        elif variable.startswith(PREFIX) and variable not in OTHER_VARIABLES and not SERVICE_LINK.fullmatch(variable):
+        elif (
+            variable.startswith(PREFIX)
+            and variable not in OTHER_VARIABLES
+            and not SERVICE_LINK.fullmatch(variable)
+        ):
             section = variable.removeprefix(PREFIX).partition("_")[0].lower()
             if section in KEYS or difflib.get_close_matches(variable, known, 1, 0.8):
                 raise unknown("the environment", "variable", variable, known)
@@ -274,11 +363,16 @@ def _take_file(gathered: _Gathered, file: Path) -> None:
         if section != "stores" and section not in KEYS:
             raise unknown(str(file), "section", section, [*KEYS, "stores"])
         if not isinstance(table, dict):
-            raise ConfigError(f"{file}: {section} must be a table, [{section}], not {_quote(table)}")
+            raise ConfigError(
+                f"{file}: {section} must be a table, [{section}], not {_quote(table)}"
+            )
         for name, plain in table.items():
             if section == "stores":
                 if not isinstance(plain, dict):
-                    raise ConfigError(f"{file}: stores.{name} must be a table, [stores.{name}], not {_quote(plain)}")
+                    raise ConfigError(
+                        f"{file}: stores.{name} must be a table, [stores.{name}], not "
+                        f"{_quote(plain)}"
+                    )
                 gathered.store(name, plain, str(file), text=False)
                 continue
             key = KEYS[section].get(name_of(name))
@@ -288,10 +382,14 @@ def _take_file(gathered: _Gathered, file: Path) -> None:
 
 
 def load(
-    flags: Mapping[str, str | None] | None = None, environment: Mapping[str, str] | None = None,
-    file: str | Path | None = None, *, flag_names: Mapping[str, str] | None = None,
-) -> Config:  # fmt: skip
-    """Gather, check, build. `flags`: by path, as text; None is not given. `file` "" or None: that of PINFOLD_CONFIG, if any.
+    flags: Mapping[str, str | None] | None = None,
+    environment: Mapping[str, str] | None = None,
+    file: str | Path | None = None,
+    *,
+    flag_names: Mapping[str, str] | None = None,
+) -> Config:
+    """Gather, check, build. `flags`: by path, as text; None is not given. `file` "" or None: that
+    of PINFOLD_CONFIG, if any.
 
     Raises ConfigError: one sentence, exit code 2.
     """
@@ -318,7 +416,7 @@ def load(
     return Config(_build(values, list(gathered.stores)), values, origins)
 
 
-# ---- what must fit together ----------------------------------------------------------------------------------
+# ---- what must fit together
 
 _RISING: Final = (
     *WATERMARKS,
@@ -326,7 +424,7 @@ _RISING: Final = (
     ("directory.shard", "directory.shards"),
     ("node.heartbeat", "directory.node_lease"),
     ("client.backoff", "client.backoff_max"),
-)  # fmt: skip
+)
 """The first must be less than the second."""
 
 
@@ -342,19 +440,27 @@ def _check(values: Mapping[str, Any], origins: Mapping[str, str]) -> None:
         raise ConfigError(f"{origins['directory.quotas']}: directory.quotas: {error}") from None
     for path in ("node.name", "directory.cluster"):
         if values[path] and not NAME.fullmatch(values[path]):
-            raise ConfigError(f"{origins[path]}: {path} must be letters, digits, '-', '_' and '.', not {values[path]!r}")
+            raise ConfigError(
+                f"{origins[path]}: {path} must be letters, digits, '-', '_' and '.', not "
+                f"{values[path]!r}"
+            )
     if not values["node.dram"] and not values["node.ssd"]:
         raise ConfigError("a node needs a tier: set node.dram or node.ssd above 0")
     for path in ("node.hbm", "node.dram", "node.ssd"):
         if 0 < values[path] < SLOT_BYTES:
             text = show(key_at(path), values[path])
-            raise ConfigError(f"{origins[path]}: {path} ({text}) is below the minimum of one slot ({SLOT_BYTES} bytes)")
+            raise ConfigError(
+                f"{origins[path]}: {path} ({text}) is below the minimum of one slot ({SLOT_BYTES} "
+                "bytes)"
+            )
 
 
 def _build(values: Mapping[str, Any], stores: list[str]) -> Settings:
     parts: dict[str, Any] = {}
     for section, kind in SECTIONS.items():
-        own = {key.field for key in KEYS[section].values()} & {attribute.name for attribute in kind.__attrs_attrs__}  # type: ignore[attr-defined]
+        own = {key.field for key in KEYS[section].values()} & {
+            attribute.name for attribute in kind.__attrs_attrs__
+        }  # type: ignore[attr-defined]
         given = {key.field: values[key.path] for key in KEYS[section].values()}
         parts[section] = kind(**{name: value for name, value in given.items() if name in own})
         if section in LIMITS:
@@ -363,7 +469,10 @@ def _build(values: Mapping[str, Any], stores: list[str]) -> Settings:
                 limits["degradation"] = Degradation[limits["degradation"].upper()]
             parts[f"{section}_limits"] = limits
     parts["stores"] = {
-        name: StoreSettings(**{key.field: values[f"stores.{name}.{key.name}"] for key in STORE_KEYS.values()}) for name in stores
+        name: StoreSettings(
+            **{key.field: values[f"stores.{name}.{key.name}"] for key in STORE_KEYS.values()}
+        )
+        for name in stores
     }
     return Settings(**parts)
 
@@ -373,11 +482,15 @@ def dump(values: Mapping[str, Any]) -> str:
     lines: list[str] = []
     last = ""
     sections = list(dict.fromkeys(path.rpartition(".")[0] for path in values))
-    for path, value in sorted(values.items(), key=lambda item: sections.index(item[0].rpartition(".")[0])):
+    for path, value in sorted(
+        values.items(), key=lambda item: sections.index(item[0].rpartition(".")[0])
+    ):
         section, _, name = path.rpartition(".")
         if section != last:
             lines += [""] if lines else []
-            table = ".".join(part if "." not in part else json.dumps(part) for part in section.split(".", 1))
+            table = ".".join(
+                part if "." not in part else json.dumps(part) for part in section.split(".", 1)
+            )
             lines.append(f"[{table}]")
             last = section
         key = key_at(path)

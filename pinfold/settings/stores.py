@@ -7,10 +7,10 @@ import re
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from .units import Unclear
+from pinfold.settings.units import Unclear
 
 if TYPE_CHECKING:
-    from ..backends.tiers.shared import SharedStore
+    from pinfold.backends.tiers.shared import SharedStore
 
 
 def location(text: str) -> Path | str:
@@ -19,16 +19,21 @@ def location(text: str) -> Path | str:
         return Path(os.path.expanduser(text))
     match = re.fullmatch(r"(?ai)s3://([\w.-]{3,255}(/(?!\.\.?(/|$))[\w.=+@:-]+)*)/*", text)
     if match is None:
-        raise Unclear(text, "URL", "write a bucket as s3://BUCKET/PREFIX, in letters, digits and -_. and set AWS_ENDPOINT_URL")
+        raise Unclear(
+            text,
+            "URL",
+            "write a bucket as s3://BUCKET/PREFIX, in letters, digits and -_. and set "
+            "AWS_ENDPOINT_URL",
+        )
     return f"s3://{match[1]}"
 
 
 def open_shared(where: Path | str, *, compress: bool = False) -> SharedStore:
     """Raises TierError."""
     if not str(where).startswith("s3://"):
-        from ..backends.tiers.remote import RemoteDirectoryStore
+        from pinfold.backends.tiers.remote import RemoteDirectoryStore
 
         return RemoteDirectoryStore(Path(where), compress=compress)
-    from ..backends.tiers.bucket import BucketStore
+    from pinfold.backends.tiers.bucket import BucketStore
 
     return BucketStore(str(where), compress=compress)

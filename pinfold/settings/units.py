@@ -1,4 +1,5 @@
-"""Durations and sizes in Kubernetes, Go and everyday spellings: `1h30m`, `5 min`, `4Gi`, `3.84TB`, `129e6`.
+"""Durations and sizes in Kubernetes, Go and everyday spellings: `1h30m`, `5 min`, `4Gi`, `3.84TB`,
+`129e6`.
 
 A duration is an `int` of milliseconds and a size an `int` of bytes. Letter case does not matter.
 """
@@ -10,33 +11,67 @@ from collections.abc import Collection
 from fractions import Fraction
 from typing import Final
 
-DURATIONS: Final[dict[str, int]] = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
+DURATIONS: Final[dict[str, int]] = {
+    "ms": 1,
+    "s": 1_000,
+    "m": 60_000,
+    "h": 3_600_000,
+    "d": 86_400_000,
+}
 """Unit to milliseconds."""
 
 SIZES: Final[dict[str, int]] = {
     "B": 1,
-    "kB": 10**3, "MB": 10**6, "GB": 10**9, "TB": 10**12, "PB": 10**15, "EB": 10**18,
-    "KiB": 2**10, "MiB": 2**20, "GiB": 2**30, "TiB": 2**40, "PiB": 2**50, "EiB": 2**60,
-}  # fmt: skip
+    "kB": 10**3,
+    "MB": 10**6,
+    "GB": 10**9,
+    "TB": 10**12,
+    "PB": 10**15,
+    "EB": 10**18,
+    "KiB": 2**10,
+    "MiB": 2**20,
+    "GiB": 2**30,
+    "TiB": 2**40,
+    "PiB": 2**50,
+    "EiB": 2**60,
+}
 """Unit to bytes."""
 
 DURATION_HINT: Final = 'a duration such as "200ms", "1s" or "5m"'
 SIZE_HINT: Final = 'a size such as "4KiB", "64MiB" or "1GB"'
 
 BARE_BYTES_MIN: Final = 10**6
-"""A number without a unit is bytes, as in Kubernetes. A smaller one is refused, because `64` probably means 64 GiB."""
+"""A number without a unit is bytes, as in Kubernetes. A smaller one is refused, because `64`
+probably means 64 GiB.
+"""
 
 _TERM: Final = re.compile(r"(\d+(?:_\d+)*(?:\.\d*)?|\.\d+)(e[+-]?\d\d?)?\s*([a-zµμ]*)\s*")
-_BYTES: Final = {name: size for unit, size in SIZES.items() for name in (unit.lower(), unit.lower()[:-1])} | {"bytes": 1}
-_NAMES: Final = {"msec": "ms", "sec": "s", "second": "s", "min": "m", "minute": "m", "hr": "h", "hour": "h", "day": "d"}
+_BYTES: Final = {
+    name: size for unit, size in SIZES.items() for name in (unit.lower(), unit.lower()[:-1])
+} | {"bytes": 1}
+_NAMES: Final = {
+    "msec": "ms",
+    "sec": "s",
+    "second": "s",
+    "min": "m",
+    "minute": "m",
+    "hr": "h",
+    "hour": "h",
+    "day": "d",
+}
 _MS: Final[dict[str, int | Fraction]] = {
-    **DURATIONS, **{name + plural: DURATIONS[unit] for name, unit in _NAMES.items() for plural in ("", "s")},
-    **dict.fromkeys(("us", "µs", "μs"), Fraction(1, 10**3)), "ns": Fraction(1, 10**6), "": 0,
-}  # fmt: skip
+    **DURATIONS,
+    **{name + plural: DURATIONS[unit] for name, unit in _NAMES.items() for plural in ("", "s")},
+    **dict.fromkeys(("us", "µs", "μs"), Fraction(1, 10**3)),
+    "ns": Fraction(1, 10**6),
+    "": 0,
+}
 
 
 class Unclear(ValueError):
-    """A value that cannot be read, and the `cause` alone for callers that word the rest themselves."""
+    """A value that cannot be read, and the `cause` alone for callers that word the rest
+    themselves.
+    """
 
     def __init__(self, text: str, expected: str, cause: str = "") -> None:
         self.cause = cause and f": {cause}"
@@ -46,7 +81,9 @@ class Unclear(ValueError):
 def _terms(text: str, units: Collection[str], hint: str) -> list[tuple[Fraction, str]]:
     plain = text.strip().lower().removeprefix("+")
     if "," in plain:
-        raise Unclear(text, hint, "a comma is ambiguous; use a decimal point and no thousands separator")
+        raise Unclear(
+            text, hint, "a comma is ambiguous; use a decimal point and no thousands separator"
+        )
     if not 0 < len(plain) <= 64 or _TERM.sub("", plain):
         raise Unclear(text, hint)
     terms = [(Fraction(number + exponent), unit) for number, exponent, unit in _TERM.findall(plain)]
@@ -65,12 +102,19 @@ def parse_duration_ms(text: str) -> int:
         raise Unclear(text, DURATION_HINT, "a duration has no exponent")
     ms = sum(number * _MS[unit] for number, unit in terms)
     if ms % 1 or ms > 2**53:
-        raise Unclear(text, DURATION_HINT, "it is not a whole number of milliseconds" if ms % 1 else "it is too long")
+        raise Unclear(
+            text,
+            DURATION_HINT,
+            "it is not a whole number of milliseconds" if ms % 1 else "it is too long",
+        )
     return int(ms)
 
 
 def parse_size_bytes(text: str) -> int:
-    """Bytes, rounded down. `G` and `GB` are 10^9, `Gi` and `GiB` 2^30. Raises ValueError with a sentence."""
+    """Bytes, rounded down.
+
+    `G` and `GB` are 10^9, `Gi` and `GiB` 2^30. Raises ValueError with a sentence.
+    """
     (number, unit), *more = _terms(text, _BYTES, SIZE_HINT)
     size = number * _BYTES[unit]
     if more or size >= 2**63:
@@ -86,7 +130,9 @@ def parse_rate(text: str) -> int:
     """Bytes per second, from a size with an optional `/s`. Raises ValueError."""
     amount = re.sub(r"(?i)\s*(/\s*s(ec)?|ps)$", "", text.strip())
     if re.search("[KMGTkmgt]b$", amount):
-        raise Unclear(text, "a rate such as 200MiB/s", "a lowercase b usually means bits; write B for bytes")
+        raise Unclear(
+            text, "a rate such as 200MiB/s", "a lowercase b usually means bits; write B for bytes"
+        )
     return parse_size_bytes(amount)
 
 

@@ -1,7 +1,9 @@
-"""Conformance test suites for custom backends, fakes with fault injection, and faulty backends that validate the suites.
+"""Conformance test suites for custom backends, fakes with fault injection, and faulty backends that
+validate the suites.
 
-To test a backend, subclass the suite for its kind, implement the hooks and run it with pytest.
-To test an application against failing processes, networks and disks, use `ChaosCluster` (needs the `server` extra).
+To test a backend, subclass the suite for its kind, implement the hooks and run it with pytest. To
+test an application against failing processes, networks and disks, use `ChaosCluster` (needs the
+`server` extra).
 """
 
 from __future__ import annotations
@@ -9,36 +11,62 @@ from __future__ import annotations
 import sys
 from typing import TYPE_CHECKING
 
-if "pytest" in sys.modules:  # without this, an assertion of the kit fails and does not say what it has seen
+# Without this, an assertion of the kit fails and does not say what it has seen.
+if "pytest" in sys.modules:
     sys.modules["pytest"].register_assert_rewrite(f"{__name__}.tiers")
 
-from ..backends.metadata.memory import Fault, MemoryStore
-from ..backends.tiers.memory_tier import MemoryTier, PhantomTier
-from .bad_stores import BAD_STORES, BadStore, MemoryStoreKit
-from .bad_tiers import BAD_TIERS, BadTier, MemoryTierKit, SsdTierKit
-from .disk import CrashImage, RecordingFiles, crash_images
-from .records import KIT_SCHEMA
-from .samples import Sample, make_sample
-from .stores import StoreConformance, run_store_kit
-from .tiers import FileTierConformance, FolderTierConformance, TierConformance, run_kit
+from pinfold.backends.metadata.memory import Fault, MemoryStore
+from pinfold.backends.tiers.memory_tier import MemoryTier, PhantomTier
+from pinfold.testing.disk import CrashImage, RecordingFiles, crash_images
+from pinfold.testing.faulty_stores import BAD_STORES, BadStore, MemoryStoreKit
+from pinfold.testing.faulty_tiers import BAD_TIERS, BadTier, MemoryTierKit, SsdTierKit
+from pinfold.testing.records import KIT_SCHEMA
+from pinfold.testing.samples import Sample, make_sample
+from pinfold.testing.stores import StoreConformance, run_store_kit
+from pinfold.testing.tiers import (
+    FileTierConformance,
+    FolderTierConformance,
+    TierConformance,
+    run_kit,
+)
 
 if TYPE_CHECKING:
-    from ..processes.cluster import ClusterOptions as ClusterOptions
-    from .chaos.cluster import ChaosCluster as ChaosCluster
-    from .chaos.cluster import InjectedFault as InjectedFault
+    from pinfold.processes.cluster import ClusterOptions as ClusterOptions
+    from pinfold.testing.chaos.cluster import ChaosCluster as ChaosCluster
+    from pinfold.testing.chaos.cluster import InjectedFault as InjectedFault
 
 
 def __getattr__(name: str) -> object:
     """Import the chaos kit on first use, so that the conformance suites work without ZeroMQ."""
     if name in ("ChaosCluster", "ClusterOptions", "InjectedFault"):
-        from .chaos import cluster
+        from pinfold.testing.chaos import cluster
 
         return getattr(cluster, name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
 __all__ = [
-    "BAD_STORES", "BAD_TIERS", "KIT_SCHEMA", "BadStore", "BadTier", "CrashImage", "Fault", "FileTierConformance",
-    "FolderTierConformance", "MemoryStore", "MemoryStoreKit", "MemoryTier", "MemoryTierKit", "PhantomTier", "RecordingFiles",
-    "Sample", "SsdTierKit", "StoreConformance", "TierConformance", "crash_images", "make_sample", "run_kit", "run_store_kit",
-]  # fmt: skip
+    "BAD_STORES",
+    "BAD_TIERS",
+    "KIT_SCHEMA",
+    "BadStore",
+    "BadTier",
+    "CrashImage",
+    "Fault",
+    "FileTierConformance",
+    "FolderTierConformance",
+    "MemoryStore",
+    "MemoryStoreKit",
+    "MemoryTier",
+    "MemoryTierKit",
+    "PhantomTier",
+    "RecordingFiles",
+    "Sample",
+    "SsdTierKit",
+    "StoreConformance",
+    "TierConformance",
+    "crash_images",
+    "make_sample",
+    "run_kit",
+    "run_store_kit",
+]

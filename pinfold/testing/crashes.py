@@ -1,4 +1,7 @@
-"""Real faults for a metadata store in local files: syncs that fail, and a writer that is killed. Linux only; no root needed."""
+"""Real faults for a metadata store in local files: syncs that fail, and a writer that is killed.
+
+Linux only; no root needed.
+"""
 
 from __future__ import annotations
 
@@ -27,9 +30,14 @@ _ALLOW, _ERRNO = 0x7FFF_0000, 0x0005_0000
 
 
 def fail_syncs_in_this_thread() -> None:
-    """Make every sync of the calling thread fail with EIO, also inside C libraries, until the thread exits."""
+    """Make every sync of the calling thread fail with EIO, also inside C libraries, until the
+    thread exits.
+    """
     calls = SYNC_CALLS.get(platform.machine(), ())
-    rules = [(_LOAD_NUMBER, 0, 0, 0), *[(_JUMP_IF_EQUAL, len(calls) - at, 0, call) for at, call in enumerate(calls)]]
+    rules = [
+        (_LOAD_NUMBER, 0, 0, 0),
+        *[(_JUMP_IF_EQUAL, len(calls) - at, 0, call) for at, call in enumerate(calls)],
+    ]
     rules += [(_RETURN, 0, 0, _ALLOW), (_RETURN, 0, 0, _ERRNO | errno.EIO)]
     code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *rule) for rule in rules))
     program = ctypes.create_string_buffer(struct.pack("HP", len(rules), ctypes.addressof(code)))
@@ -41,7 +49,9 @@ def fail_syncs_in_this_thread() -> None:
 
 
 def writable_files() -> dict[tuple[int, int], bool]:
-    """This process's writable regular files by descriptor and inode, and whether each is open with O_DSYNC."""
+    """This process's writable regular files by descriptor and inode, and whether each is open with
+    O_DSYNC.
+    """
     found = {}
     for descriptor in [int(path.name) for path in Path("/proc/self/fd").glob("*")]:
         with suppress(OSError):
@@ -52,15 +62,22 @@ def writable_files() -> dict[tuple[int, int], bool]:
 
 
 def bytes_written_to_disk() -> int:
-    """Bytes of page cache that the calling thread has dirtied; 0 where the kernel does not report it."""
+    """Bytes of page cache that the calling thread has dirtied; 0 where the kernel does not report
+    it.
+    """
     try:
-        return int(Path("/proc/thread-self/io").read_text().partition("\nwrite_bytes:")[2].split()[0])
+        return int(
+            Path("/proc/thread-self/io").read_text().partition("\nwrite_bytes:")[2].split()[0]
+        )
     except OSError:
         return 0
 
 
 def kill_during(steps: Callable[[], Iterator[None]], fraction: float) -> int:
-    """Run `steps` in a child process, and kill it about `fraction` into its third. Returns how many it completed."""
+    """Run `steps` in a child process, and kill it about `fraction` into its third.
+
+    Returns how many it completed.
+    """
     reading, writing = os.pipe()
     with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
         child = os.fork()
@@ -79,7 +96,9 @@ def kill_during(steps: Callable[[], Iterator[None]], fraction: float) -> int:
             progress.read(1)
             begun = time.monotonic()
             if not progress.read(1):
-                raise AssertionError("the writer failed in its own process: see its traceback on stderr")
+                raise AssertionError(
+                    "the writer failed in its own process: see its traceback on stderr"
+                )
             time.sleep(fraction * (time.monotonic() - begun))
         finally:
             os.kill(child, signal.SIGKILL)

@@ -1,7 +1,9 @@
-"""A disk that remembers what was asked of it, and what a power loss at any point of it could leave behind.
+"""A disk that remembers what was asked of it, and what a power loss at any point of it could leave
+behind.
 
-`RecordingFiles` is the real `Files` with a log. `crash_images` replays the log as the least that a file system promises: bytes
-are durable after an fsync of their file, names after an fsync of the directory, and before that anything may have happened.
+`RecordingFiles` is the real `Files` with a log. `crash_images` replays the log as the least that a
+file system promises: bytes are durable after an fsync of their file, names after an fsync of the
+directory, and before that anything may have happened.
 """
 
 from __future__ import annotations
@@ -18,7 +20,10 @@ from pinfold.backends.tiers.files import Files
 
 @define(frozen=True)
 class Operation:
-    """One call. `kind`: create, write, sync, rename, sync_directory, remove, or mark (a note by the test)."""
+    """One call.
+
+    `kind`: create, write, sync, rename, sync_directory, remove, or mark (a note by the test).
+    """
 
     kind: str
     name: str = ""
@@ -36,7 +41,10 @@ class RecordingFiles(Files):
         self.log: list[Operation] = []
 
     def mark(self, text: str) -> None:
-        """Record an externally visible event. `crash_images` reports the marks that precede each crash."""
+        """Record an externally visible event.
+
+        `crash_images` reports the marks that precede each crash.
+        """
         self.log.append(Operation("mark", text))
 
     def create(self, name: str, size: int) -> None:
@@ -81,7 +89,9 @@ class FailingFiles(RecordingFiles):
 
 @define(frozen=True)
 class CrashImage:
-    """A possible disk state after a power failure: file contents by name, and the marks set before it."""
+    """A possible disk state after a power failure: file contents by name, and the marks set before
+    it.
+    """
 
     files: dict[str, bytes]
     marks: tuple[str, ...]
@@ -102,7 +112,9 @@ class _File:
     def torn(self) -> bytes:
         """The first half of what was not synced has arrived, the rest has not."""
         durable = self.durable.ljust(len(self.current), b"\0")  # the file may have grown
-        changed = [i for i, (new, old) in enumerate(zip(self.current, durable, strict=True)) if new != old]
+        changed = [
+            i for i, (new, old) in enumerate(zip(self.current, durable, strict=True)) if new != old
+        ]
         middle = changed[len(changed) // 2] if changed else 0
         return bytes(self.current[:middle] + self.durable[middle:])
 
@@ -143,7 +155,9 @@ class _Disk:
 
 
 def crash_images(log: Sequence[Operation]) -> Iterator[CrashImage]:
-    """Yield the crash images after each prefix of `log`, with synced or current names and synced, current or torn data."""
+    """Yield the crash images after each prefix of `log`, with synced or current names and synced,
+    current or torn data.
+    """
     disk = _Disk()
     seen: set[tuple[object, ...]] = set()
     for number, operation in enumerate(log):

@@ -1,4 +1,7 @@
-"""pytest fixtures of the chaos kit. Enable them with `pytest_plugins = ["pinfold.testing.fixtures"]`."""
+"""pytest fixtures of the chaos kit.
+
+Enable them with `pytest_plugins = ["pinfold.testing.fixtures"]`.
+"""
 
 from __future__ import annotations
 
@@ -6,8 +9,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from ..processes.cluster import ClusterOptions
-from .chaos.cluster import ChaosCluster
+from pinfold.processes.cluster import ClusterOptions
+from pinfold.testing.chaos.cluster import ChaosCluster
 
 
 @pytest.fixture
@@ -18,6 +21,8 @@ def chaos_options() -> ClusterOptions:
 
 @pytest.fixture
 def chaos_cluster(chaos_options: ClusterOptions) -> Iterator[ChaosCluster]:
-    """A running `ChaosCluster`: by default a directory, the nodes n1, n2 and n3, and a store named `shared`."""
+    """A running `ChaosCluster`: by default a directory, the nodes n1, n2 and n3, and a store named
+    `shared`.
+    """
     with ChaosCluster(chaos_options) as cluster:
         yield cluster

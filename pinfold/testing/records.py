@@ -1,5 +1,6 @@
-"""Records and keys that the conformance kit for stores works with: every shape that a record may have, and keys that are easily
-taken for one another."""
+"""Records and keys that the conformance kit for stores works with: every shape that a record may
+have, and keys that are easily taken for one another.
+"""
 
 from __future__ import annotations
 
@@ -60,17 +61,30 @@ class Small:
     data: bytes = b""
 
 
-KIT_SCHEMA: Final[dict[str, Any]] = {"facts": tuple, "samples": Sample, "small": Small, "others": Small}
+KIT_SCHEMA: Final[dict[str, Any]] = {
+    "facts": tuple,
+    "samples": Sample,
+    "small": Small,
+    "others": Small,
+}
 
 SAMPLES: Final[dict[Any, Sample]] = {
     "nothing": Sample("", b"", 0, 0.0, False, CopyId(0, 0, 0)),
     "zeros": Sample("\0", b"\0", -1, -0.5, True, CopyId(-1, -1, -1), (Place("", Tier.HBM),)),
     "full": Sample(
-        "n\u00e4me \U0001f511", bytes(range(256)), 7, 1e-300, True, CopyId(3, 1 << 40, 2),
-        (Place("n1", Tier.SSD), Place("n2", Tier.DRAM, (1, 2, 3))), b"p" * 16, Right(5, Tier.REMOTE_SSD), (("a", 1), ("", 0)),
+        "n\u00e4me \U0001f511",
+        bytes(range(256)),
+        7,
+        1e-300,
+        True,
+        CopyId(3, 1 << 40, 2),
+        (Place("n1", Tier.SSD), Place("n2", Tier.DRAM, (1, 2, 3))),
+        b"p" * 16,
+        Right(5, Tier.REMOTE_SSD),
+        (("a", 1), ("", 0)),
     ),
     "left": Sample("l", b"x", 1, 2.0, False, CopyId(0, 1, 0), (), b"", Left("why")),
-}  # fmt: skip
+}
 
 DURABLE: Final[dict[Any, tuple[Any, ...]]] = {
     "empty": (),
@@ -81,11 +95,42 @@ DURABLE: Final[dict[Any, tuple[Any, ...]]] = {
 INTEGERS: Final = (0, 1, -1, 255, 256, -256, 2**31, 2**32 + 1, 2**53 + 1, INT_MAX, -INT_MAX)
 
 KEYS: Final[tuple[Any, ...]] = (
-    "", "a", "ab", "b", "\0", "a\0", "\uffff", "\U0010ffff", "1", "(1, 2)", "k" * 400,
-    b"", b"\0", b"a", b"\xff", b"\xff\xff", b"1", b"k" * 400,
-    0, 1, -1, 255, 256, 2**63 - 1, -(2**63),
-    (), (0,), (1,), (-1,), (0, 0), (1, 2), (12,), (1, 23), (12, 3), (2**63 - 1, -(2**63)),
-)  # fmt: skip
+    "",
+    "a",
+    "ab",
+    "b",
+    "\0",
+    "a\0",
+    "\uffff",
+    "\U0010ffff",
+    "1",
+    "(1, 2)",
+    "k" * 400,
+    b"",
+    b"\0",
+    b"a",
+    b"\xff",
+    b"\xff\xff",
+    b"1",
+    b"k" * 400,
+    0,
+    1,
+    -1,
+    255,
+    256,
+    2**63 - 1,
+    -(2**63),
+    (),
+    (0,),
+    (1,),
+    (-1,),
+    (0, 0),
+    (1, 2),
+    (12,),
+    (1, 23),
+    (12, 3),
+    (2**63 - 1, -(2**63)),
+)
 """All different, and none may be taken for another."""
 
 ORDERED_KEYS: Final[tuple[tuple[Any, ...], ...]] = (

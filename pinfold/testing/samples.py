@@ -44,7 +44,10 @@ def make_sample(
     checksum: str = "crc32",
     tier: Tier = Tier.SSD,
 ) -> Sample:
-    """Build test copy `number`. The data, and the sizes unless given, depend on the number (one block is empty)."""
+    """Build test copy `number`.
+
+    The data, and the sizes unless given, depend on the number (one block is empty).
+    """
     sizes = sizes or (90 + number % 7, 0, 100, 41 + number % 11)
     key = Key("tenant", "model", "r1", Layout(), f"prefix-{number}", len(sizes))
     data = tuple(content(number, block, size) for block, size in enumerate(sizes))

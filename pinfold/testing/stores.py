@@ -5,11 +5,13 @@
         def reopen(self, store): ...              # close and reopen it
         def crash(self, store): ...               # simulate a power failure and reopen it
 
-pytest collects the subclass, or `run_store_kit` runs it directly. Tests that need the optional hooks `usurp` and `inject` are
-skipped without them. A store in local files also meets failing syncs and SIGKILL, whatever its `crash` hook does. For each other
-test, `pinfold.testing.bad_stores` has a store that fails it.
+pytest collects the subclass, or `run_store_kit` runs it directly. Tests that need the optional
+hooks `usurp` and `inject` are skipped without them. A store in local files also meets failing syncs
+and SIGKILL, whatever its `crash` hook does. For each other test, `pinfold.testing.faulty_stores`
+has a store that fails it.
 
-`StoreContents` tests round-tripping, ordering and isolation. `StoreConformance` adds crashes, outcomes and terms.
+`StoreContents` tests round-tripping, ordering and isolation. `StoreConformance` adds crashes,
+outcomes and terms.
 """
 
 from __future__ import annotations
@@ -23,13 +25,29 @@ from itertools import count
 from typing import Any, Final
 from unittest import SkipTest
 
-from pinfold.backends.base import MetadataStore, ScanInterrupted, StoreClosed, StoreError, StoreFenced, StoreUncertain, StoreUnfit
+from pinfold.backends.base import (
+    MetadataStore,
+    ScanInterrupted,
+    StoreClosed,
+    StoreError,
+    StoreFenced,
+    StoreUncertain,
+    StoreUnfit,
+)
 from pinfold.backends.metadata.memory import Fault
 from pinfold.core.driver import Outcome
 from pinfold.core.ids import CopyId, Tier
-
-from . import crashes
-from .records import DURABLE, INTEGERS, KEYS, KIT_SCHEMA, ORDERED_KEYS, SAMPLES, Sample, Small
+from pinfold.testing import crashes
+from pinfold.testing.records import (
+    DURABLE,
+    INTEGERS,
+    KEYS,
+    KIT_SCHEMA,
+    ORDERED_KEYS,
+    SAMPLES,
+    Sample,
+    Small,
+)
 
 
 def check(condition: bool, message: str) -> None:
@@ -40,11 +58,16 @@ def check(condition: bool, message: str) -> None:
 
 def same(got: Any, wanted: Any, what: str) -> None:
     """Equal, and of the same types all the way down: 1, 1.0 and True are equal and not the same."""
-    check(got == wanted and typed(got) == typed(wanted), f"{what}: {str(got)[:200]} instead of {str(wanted)[:200]}")
+    check(
+        got == wanted and typed(got) == typed(wanted),
+        f"{what}: {str(got)[:200]} instead of {str(wanted)[:200]}",
+    )
 
 
 def typed(value: Any) -> Any:
-    """`value` with the name of each type in it. Named tuples and enums in records keep their types."""
+    """`value` with the name of each type in it. Named tuples and enums in records keep their
+    types.
+    """
     if isinstance(value, dict):
         return {(typed(key), key): typed(item) for key, item in value.items()}
     if isinstance(value, tuple | list):
@@ -65,7 +88,10 @@ def refused(call: Callable[[], Any], kind: type[Exception], what: str) -> None:
 
 
 def run_store_kit(kit: StoreKit) -> dict[str, str]:
-    """Run a store suite without pytest. Returns the failed tests by name, with their errors. Skipped tests are omitted."""
+    """Run a store suite without pytest.
+
+    Returns the failed tests by name, with their errors. Skipped tests are omitted.
+    """
     failed = {}
     for name in sorted(name for name in dir(kit) if name.startswith("test_")):
         try:
@@ -78,9 +104,12 @@ def run_store_kit(kit: StoreKit) -> dict[str, str]:
 
 
 class StoreKit(ABC):
-    """The three required and two optional hooks of the store suite. The subclass closes stores that a failed test leaves open."""
+    """The three required and two optional hooks of the store suite.
 
-    # ---- what a subclass gives -------------------------------------------------------------------------------
+    The subclass closes stores that a failed test leaves open.
+    """
+
+    # ---- what a subclass gives
 
     @abstractmethod
     def make_store(self, schema: Mapping[str, Any]) -> MetadataStore:
@@ -102,7 +131,7 @@ class StoreKit(ABC):
         """Inject `fault` into the next commit of `store`."""
         raise SkipTest("the `inject` hook is not implemented")
 
-    # ---- tools -----------------------------------------------------------------------------------------------
+    # ---- tools
 
     def new(self) -> MetadataStore:
         return self.make_store(KIT_SCHEMA)
@@ -111,7 +140,10 @@ class StoreKit(ABC):
         """Commit from a separate thread, because a store must accept calls from any thread."""
         with ThreadPoolExecutor(1) as thread:
             outcome = thread.submit(store.commit, list(writes)).result()
-        check(outcome is Outcome.DONE, f"a commit on a healthy store returned {outcome!r} ({store.failure})")
+        check(
+            outcome is Outcome.DONE,
+            f"a commit on a healthy store returned {outcome!r} ({store.failure})",
+        )
 
     def rows(self, store: MetadataStore, table: str) -> dict[Any, Any]:
         return store.load().get(table, {})
@@ -130,7 +162,7 @@ SCAN_SHARE: Final = 3
 class StoreContents(StoreKit):
     """Exactness, order, isolation."""
 
-    # ---- exactly what was committed --------------------------------------------------------------------------
+    # ---- exactly what was committed
 
     def test_records_come_back_exactly(self) -> None:
         with self.new() as store:
@@ -165,13 +197,21 @@ class StoreContents(StoreKit):
     def test_named_tuples_and_enums_as_keys_find_their_records(self) -> None:
         with self.new() as store:
             self.put(store, ("small", CopyId(1, 2, 3), Small(1)), ("small", Tier.SSD, Small(2)))
-            self.holds(store, "small", {(1, 2, 3): Small(1), 2: Small(2)}, "keys of an int's or tuple's subclass")
+            self.holds(
+                store,
+                "small",
+                {(1, 2, 3): Small(1), 2: Small(2)},
+                "keys of an int's or tuple's subclass",
+            )
 
     def test_keys_that_look_alike_stay_apart(self) -> None:
         with self.new() as store:
             self.put(store, *(("small", key, Small(number)) for number, key in enumerate(KEYS)))
             got = sorted(record.value for _, _, record in store.scan())
-            check(got == list(range(len(KEYS))), f"{len(KEYS)} keys, and these records are left: {got}")
+            check(
+                got == list(range(len(KEYS))),
+                f"{len(KEYS)} keys, and these records are left: {got}",
+            )
 
     def test_tables_stay_apart(self) -> None:
         with self.new() as store:
@@ -182,7 +222,10 @@ class StoreContents(StoreKit):
 
     def test_a_load_has_every_table(self) -> None:
         with self.new() as store:
-            check(list(store.load()) == sorted(KIT_SCHEMA), f"tables of an empty store: {list(store.load())}")
+            check(
+                list(store.load()) == sorted(KIT_SCHEMA),
+                f"tables of an empty store: {list(store.load())}",
+            )
 
     def test_a_scan_is_in_the_stated_order(self) -> None:
         with self.new() as store:
@@ -200,7 +243,7 @@ class StoreContents(StoreKit):
             self.put(store, ("small", 1, Small(1, "t" * 70_000, data)))
             self.holds(store, "small", {1: Small(1, "t" * 70_000, data)}, "a record of 1 MiB")
 
-    # ---- one commit ------------------------------------------------------------------------------------------
+    # ---- one commit
 
     def test_an_empty_commit_is_done(self) -> None:
         with self.new() as store:
@@ -210,14 +253,23 @@ class StoreContents(StoreKit):
 
     def test_the_last_write_to_a_key_counts(self) -> None:
         with self.new() as store:
-            self.put(store, ("small", 1, Small(9)), ("small", 2, Small(1)), ("small", 1, Small(3)), ("small", 1, Small(5)))
+            self.put(
+                store,
+                ("small", 1, Small(9)),
+                ("small", 2, Small(1)),
+                ("small", 1, Small(3)),
+                ("small", 1, Small(5)),
+            )
             self.holds(store, "small", {1: Small(5), 2: Small(1)}, "several writes to one key")
 
     def test_deletes_and_puts_of_one_commit_keep_their_order(self) -> None:
         with self.new() as store:
             self.put(store, ("small", 1, Small(1)), ("small", 2, Small(2)))
             self.put(store, ("small", 1, None), ("small", 1, Small(3)))
-            check(self.rows(store, "small").get(1) == Small(3), "a put after a delete of the same key was lost")
+            check(
+                self.rows(store, "small").get(1) == Small(3),
+                "a put after a delete of the same key was lost",
+            )
 
     def test_deleted_records_are_gone(self) -> None:
         with self.new() as store:
@@ -230,7 +282,10 @@ class StoreContents(StoreKit):
         self.put(store, ("samples", 1, SAMPLES["full"]))
         self.put(store, ("samples", 1, None))
         store = self.reopen(store)
-        check(1 not in self.rows(store, "samples"), "a deleted record came back when the store was opened again")
+        check(
+            1 not in self.rows(store, "samples"),
+            "a deleted record came back when the store was opened again",
+        )
         with self.crash(store) as store:
             check(1 not in self.rows(store, "samples"), "a deleted record came back after a crash")
 
@@ -241,33 +296,47 @@ class StoreContents(StoreKit):
                 store.commit([*writes, ("small", -1, "no record")])
             check(self.rows(store, "small") == {}, "a refused large commit was partly applied")
             self.put(store, *writes)
-            check(len(self.rows(store, "small")) == LARGE_COMMIT, "a large commit was only partly applied")
+            check(
+                len(self.rows(store, "small")) == LARGE_COMMIT,
+                "a large commit was only partly applied",
+            )
 
-    # ---- nobody shares anything ------------------------------------------------------------------------------
+    # ---- nobody shares anything
 
     def test_committed_records_are_not_kept(self) -> None:
         with self.new() as store:
             record = Small(1)
             self.put(store, ("small", 1, record))
             record.value = 2
-            check(self.rows(store, "small")[1].value == 1, "changing a record after its commit changed the store")
+            check(
+                self.rows(store, "small")[1].value == 1,
+                "changing a record after its commit changed the store",
+            )
 
     def test_loaded_records_belong_to_the_caller(self) -> None:
         with self.new() as store:
             self.put(store, ("others", 1, Small(1)))
             self.rows(store, "others")[1].value = 2
-            check(self.rows(store, "others")[1].value == 1, "changing a loaded record changed the store")
+            check(
+                self.rows(store, "others")[1].value == 1,
+                "changing a loaded record changed the store",
+            )
 
     def test_a_scan_is_one_snapshot(self) -> None:
         with self.new() as store:
             self.put(store, *(("small", n, Small(n)) for n in range(1000)))
             scan = store.scan()
             got = [next(scan)[1]]
-            self.put(store, ("small", 999, None), ("small", 500, Small(-5)), ("small", 1001, Small(0)))
+            self.put(
+                store, ("small", 999, None), ("small", 500, Small(-5)), ("small", 1001, Small(0))
+            )
             with suppress(ScanInterrupted):
                 rest = [(key, record.value) for _, key, record in scan]
                 got += [key for key, _ in rest]
-                check(got == list(range(1000)) and (500, 500) in rest, "a scan saw a concurrent commit")
+                check(
+                    got == list(range(1000)) and (500, 500) in rest,
+                    "a scan saw a concurrent commit",
+                )
 
     def test_a_scan_holds_a_bounded_part(self) -> None:
         with self.new() as store:
@@ -286,21 +355,34 @@ class StoreContents(StoreKit):
     def _wide(self, number: int) -> Small:
         return Small(number, "", number.to_bytes(4, "big") * (SCAN_RECORD_BYTES // 4))
 
-    # ---- what does not fit -----------------------------------------------------------------------------------
+    # ---- what does not fit
 
     def test_what_could_not_come_back_is_refused(self) -> None:
         mutable: Any = bytearray()
         wrong: Iterable[tuple[str, Any, Any]] = (
-            ("nowhere", 1, Small(1)), ("small", True, Small(1)), ("small", 1.0, Small(1)), ("small", None, Small(1)),
-            ("small", (1, "2"), Small(1)), ("small", 2**63, Small(1)), ("small", "k" * 600, Small(1)),
-            ("small", 1, SAMPLES["full"]), ("small", 1, (1,)), ("small", 1, Small(2**63)), ("small", 1, Small("1")),  # type: ignore[arg-type]
-            ("small", 1, Small(True)), ("facts", 1, ([1],)), ("facts", 1, (CopyId(1, 2, 3),)), ("facts", 1, "text"),
+            ("nowhere", 1, Small(1)),
+            ("small", True, Small(1)),
+            ("small", 1.0, Small(1)),
+            ("small", None, Small(1)),
+            ("small", (1, "2"), Small(1)),
+            ("small", 2**63, Small(1)),
+            ("small", "k" * 600, Small(1)),
+            ("small", 1, SAMPLES["full"]),
+            ("small", 1, (1,)),
+            ("small", 1, Small(2**63)),
+            ("small", 1, Small("1")),  # type: ignore[arg-type]
+            ("small", 1, Small(True)),
+            ("facts", 1, ([1],)),
+            ("facts", 1, (CopyId(1, 2, 3),)),
+            ("facts", 1, "text"),
             ("samples", 1, Sample("", mutable, 0, 0.0, False, CopyId(0, 0, 0))),
             ("samples", 1, Sample("", b"", 0, 0.0, False, CopyId(0, 0, 0), [])),  # type: ignore[arg-type]
-        )  # fmt: skip
+        )
         with self.new() as store:
             for write in wrong:
-                refused(lambda write=write: store.commit([write]), StoreUnfit, f"committing {write}")  # type: ignore[misc]
+                refused(
+                    lambda write=write: store.commit([write]), StoreUnfit, f"committing {write}"
+                )  # type: ignore[misc]
 
     def test_a_write_that_does_not_fit_changes_nothing(self) -> None:
         with self.new() as store:
@@ -318,9 +400,12 @@ KILLED_WRITES: Final = 50
 
 
 class StoreConformance(StoreContents):
-    """The conformance suite for metadata stores. Implement `make_store`, `reopen`, `crash`, and optionally `usurp`, `inject`."""
+    """The conformance suite for metadata stores.
 
-    # ---- durable and whole -----------------------------------------------------------------------------------
+    Implement `make_store`, `reopen`, `crash`, and optionally `usurp`, `inject`.
+    """
+
+    # ---- durable and whole
 
     def test_earlier_commits_survive_a_crash(self) -> None:
         store = self.new()
@@ -345,15 +430,24 @@ class StoreConformance(StoreContents):
             self._whole(store, "after a crash")
 
     def _in_local_files(self) -> tuple[MetadataStore, bool]:
-        """A new store, and whether it opens all its files with O_DSYNC. Skips the test if it writes no local file."""
+        """A new store, and whether it opens all its files with O_DSYNC.
+
+        Skips the test if it writes no local file.
+        """
         before = crashes.writable_files()
         store = self.new()
         written = crashes.bytes_written_to_disk()
         store.commit([("others", 0, Small(0))])
-        files = [synchronous for file, synchronous in crashes.writable_files().items() if file not in before]
+        files = [
+            synchronous
+            for file, synchronous in crashes.writable_files().items()
+            if file not in before
+        ]
         if not files and crashes.bytes_written_to_disk() == written:
             store.close()
-            raise SkipTest("the store writes no local files: only its `crash` hook tests durability")
+            raise SkipTest(
+                "the store writes no local files: only its `crash` hook tests durability"
+            )
         return store, bool(files) and all(files)
 
     def test_a_commit_is_not_done_without_a_sync(self) -> None:
@@ -370,7 +464,11 @@ class StoreConformance(StoreContents):
         def commits() -> Iterator[None]:
             writer = self.reopen(store)
             for number in count(1):
-                writes = [(table, key, Small(number)) for table in ("small", "others") for key in range(KILLED_WRITES)]
+                writes = [
+                    (table, key, Small(number))
+                    for table in ("small", "others")
+                    for key in range(KILLED_WRITES)
+                ]
                 check(writer.commit(writes) is Outcome.DONE, f"a commit failed: {writer.failure}")
                 yield
 
@@ -379,24 +477,36 @@ class StoreConformance(StoreContents):
             done = crashes.kill_during(commits, kill / KILLS)
             with self.reopen(store) as store:
                 found = {record.value for _, _, record in store.scan()}
-            check(len(found) == 1, f"a commit was torn by SIGKILL: records of commits {sorted(found)} are mixed")
+            check(
+                len(found) == 1,
+                f"a commit was torn by SIGKILL: records of commits {sorted(found)} are mixed",
+            )
             check(min(found) >= done, f"commit {done} returned DONE but was lost to SIGKILL")
 
     def _whole(self, store: MetadataStore, when: str) -> bool:
         """Whether BATCH is there; nothing in between."""
         found = len(self.rows(store, "small"))
-        check(found in (0, len(BATCH)), f"{found} of the {len(BATCH)} writes of one commit are there {when}")
+        check(
+            found in (0, len(BATCH)),
+            f"{found} of the {len(BATCH)} writes of one commit are there {when}",
+        )
         return found > 0
 
-    # ---- outcomes --------------------------------------------------------------------------------------------
+    # ---- outcomes
 
     def test_a_commit_that_did_not_happen_has_left_nothing(self) -> None:
         store = self.new()
         self.inject(store, Fault.REFUSED)
         if store.commit(BATCH) is Outcome.NOT_DONE:
-            check(self.rows(store, "small") == {}, "the commit returned NOT_DONE but was partly applied")
+            check(
+                self.rows(store, "small") == {},
+                "the commit returned NOT_DONE but was partly applied",
+            )
             with self.reopen(store) as store:
-                check(self.rows(store, "small") == {}, "the commit returned NOT_DONE but is partly visible after reopening")
+                check(
+                    self.rows(store, "small") == {},
+                    "the commit returned NOT_DONE but is partly visible after reopening",
+                )
 
     def test_after_a_commit_that_did_not_happen_the_same_writes_may_be_tried_again(self) -> None:
         with self.new() as store:
@@ -417,14 +527,20 @@ class StoreConformance(StoreContents):
         self.inject(store, Fault.UNKNOWN_DONE)
         outcome = store.commit(BATCH)
         with self.reopen(store) as store:
-            check(outcome is not Outcome.NOT_DONE or not self.rows(store, "small"), "returned NOT_DONE but was applied")
+            check(
+                outcome is not Outcome.NOT_DONE or not self.rows(store, "small"),
+                "returned NOT_DONE but was applied",
+            )
 
     def test_done_is_never_said_of_what_may_not_have_happened(self) -> None:
         store = self.new()
         self.inject(store, Fault.UNKNOWN_LOST)
         outcome = store.commit(BATCH)
         with self.reopen(store) as store:
-            check(outcome is not Outcome.DONE or bool(self.rows(store, "small")), "returned DONE but was not applied")
+            check(
+                outcome is not Outcome.DONE or bool(self.rows(store, "small")),
+                "returned DONE but was not applied",
+            )
 
     def test_a_commit_of_unknown_outcome_is_whole(self) -> None:
         for fault in (Fault.UNKNOWN_DONE, Fault.UNKNOWN_LOST):
@@ -434,16 +550,20 @@ class StoreConformance(StoreContents):
             with self.reopen(store) as store:
                 self._whole(store, "after an unknown outcome")
 
-    def test_after_an_unknown_outcome_nothing_is_served_until_the_store_is_opened_again(self) -> None:
+    def test_after_an_unknown_outcome_nothing_is_served_until_the_store_is_opened_again(
+        self,
+    ) -> None:
         store = self.new()
         self.inject(store, Fault.UNKNOWN_LOST)
         if store.commit(BATCH) is Outcome.UNKNOWN:
-            refused(lambda: store.commit(BATCH), StoreUncertain, "a commit after an unknown outcome")
+            refused(
+                lambda: store.commit(BATCH), StoreUncertain, "a commit after an unknown outcome"
+            )
             refused(store.load, StoreUncertain, "a load after an unknown outcome")
             with self.reopen(store) as store:
                 self.put(store, *BATCH)
 
-    # ---- terms -----------------------------------------------------------------------------------------------
+    # ---- terms
 
     def test_terms_only_rise(self) -> None:
         store = self.new()
@@ -454,7 +574,11 @@ class StoreConformance(StoreContents):
         refused(lambda: store.fence(4), StoreFenced, "claiming a lower term")
         with self.reopen(store) as store:
             check(store.term >= 5, "the term decreased after reopening")
-            refused(lambda: store.fence(5), StoreFenced, "claiming a term that another handle has claimed")
+            refused(
+                lambda: store.fence(5),
+                StoreFenced,
+                "claiming a term that another handle has claimed",
+            )
             store.fence(6)
 
     def test_a_term_survives_a_crash(self) -> None:
@@ -468,27 +592,43 @@ class StoreConformance(StoreContents):
             store.fence(1)
             self.put(store, ("others", 1, Small(1)))
             self.usurp(store, 2)
-            refused(lambda: store.commit([("others", 1, Small(2))]), StoreFenced, "a commit of an older term")
-            check(self.rows(store, "others") == {1: Small(1)}, "a refused commit of an older term has an effect")
+            refused(
+                lambda: store.commit([("others", 1, Small(2))]),
+                StoreFenced,
+                "a commit of an older term",
+            )
+            check(
+                self.rows(store, "others") == {1: Small(1)},
+                "a refused commit of an older term has an effect",
+            )
 
     def test_a_handle_without_a_term_cannot_commit_to_a_claimed_store(self) -> None:
         store = self.new()
         store.fence(1)
         with self.reopen(store) as store:
-            refused(lambda: store.commit([("others", 1, Small(1))]), StoreFenced, "a commit without a term")
+            refused(
+                lambda: store.commit([("others", 1, Small(1))]),
+                StoreFenced,
+                "a commit without a term",
+            )
             with suppress(StoreFenced):
                 store.fence(2)
                 self.put(store, ("others", 1, Small(2)))
 
-    # ---- the handle ------------------------------------------------------------------------------------------
+    # ---- the handle
 
     def test_the_identity_stays(self) -> None:
         store = self.new()
         identity = store.identity
         store = self.reopen(store)
-        check(store.identity == identity, f"{store.identity} instead of {identity} after opening again")
+        check(
+            store.identity == identity,
+            f"{store.identity} instead of {identity} after opening again",
+        )
         with self.crash(store) as store:
-            check(store.identity == identity, f"{store.identity} instead of {identity} after a crash")
+            check(
+                store.identity == identity, f"{store.identity} instead of {identity} after a crash"
+            )
 
     def test_no_two_stores_have_one_identity(self) -> None:
         with self.new() as one, self.new() as two:

@@ -1,14 +1,16 @@
 """The conformance test suite for storage tiers.
 
-    class TestMyTier(TierConformance):      # or FolderTierConformance, with `open_in`, for a persistent tier
+    class TestMyTier(TierConformance):      # or FolderTierConformance, with `open_in`, for a
+                                            persistent tier
         def open_tier(self):
             return MyTier(self.folder / "data")
 
         def turn_a_bit(self, tier, sample, block):
             ...    # flip one stored bit, bypassing the tier
 
-pytest collects the subclass, or `run_kit` runs it directly. Each test covers one guarantee of `backends/tier.py`, and `bad_tiers`
-has a tier that breaks only that guarantee, which validates the suite.
+pytest collects the subclass, or `run_kit` runs it directly. Each test covers one guarantee of
+`backends/tier.py`, and `bad_tiers` has a tier that breaks only that guarantee, which validates the
+suite.
 """
 
 from __future__ import annotations
@@ -23,16 +25,29 @@ from unittest import SkipTest
 from attrs import evolve
 
 from pinfold.backends.checksums import checksums
-from pinfold.backends.tier import ByteTier, FolderTier, Found, TierCorrupt, TierError, TierFull, TierIo, TierLost, TierRefused
+from pinfold.backends.tier import (
+    ByteTier,
+    FolderTier,
+    Found,
+    TierCorrupt,
+    TierError,
+    TierFull,
+    TierIo,
+    TierLost,
+    TierRefused,
+)
 from pinfold.core.effects import Instance
 from pinfold.core.ids import Runs, Tier
+from pinfold.testing.disk import FailingFiles, RecordingFiles, crash_images
+from pinfold.testing.samples import Sample, make_sample
 
-from .disk import FailingFiles, RecordingFiles, crash_images
-from .samples import Sample, make_sample
 
-
-def expect(error: type[TierError] | tuple[type[TierError], ...], call: Callable[..., Any], *args: Any) -> TierError:
-    """The error that the call must raise; an AssertionError if it returns, or raises anything else."""
+def expect(
+    error: type[TierError] | tuple[type[TierError], ...], call: Callable[..., Any], *args: Any
+) -> TierError:
+    """The error that the call must raise; an AssertionError if it returns, or raises anything
+    else.
+    """
     try:
         result = call(*args)
     except error as raised:
@@ -43,10 +58,15 @@ def expect(error: type[TierError] | tuple[type[TierError], ...], call: Callable[
 
 
 class TierConformance:
-    """The conformance suite for all tiers. Override `open_tier` and `turn_a_bit`; set `slots` if instances need slots."""
+    """The conformance suite for all tiers.
+
+    Override `open_tier` and `turn_a_bit`; set `slots` if instances need slots.
+    """
 
     slots = 0
-    """Number of slots of the tier that `open_tier` makes (at least 24), or 0 if it names instances by copy id."""
+    """Number of slots of the tier that `open_tier` makes (at least 24), or 0 if it names instances
+    by copy id.
+    """
     checksum = "crc32"
     tier = Tier.SSD
 
@@ -64,7 +84,9 @@ class TierConformance:
         raise AssertionError(f"{type(self).__name__} must implement `turn_a_bit`")
 
     def open_small_tier(self) -> ByteTier | None:
-        """Return a tier with capacity for one sample but not two, or None if the node manages capacity (slabs)."""
+        """Return a tier with capacity for one sample but not two, or None if the node manages
+        capacity (slabs).
+        """
         return None
 
     # -- set-up --
@@ -236,7 +258,15 @@ class TierConformance:
         tier, one = self.fresh(), self.sample(1)
         self.put(tier, one)
         wrong = tuple(bytes(len(block)) for block in one.data)
-        expect(TierError, tier.write, one.instance, one.spec, one.blocks, checksums(self.checksum, wrong), wrong)
+        expect(
+            TierError,
+            tier.write,
+            one.instance,
+            one.spec,
+            one.blocks,
+            checksums(self.checksum, wrong),
+            wrong,
+        )
         self.assert_readable(tier, one)
 
     def test_a_malformed_request_is_refused_and_changes_nothing(self) -> None:
@@ -262,7 +292,9 @@ class TierConformance:
     def test_a_released_copy_is_gone(self) -> None:
         tier, one, two = self.fresh(), self.sample(1), self.sample(2)
         self.put(tier, one)
-        assert tier.find(one.copy, verify_bytes=False) == Found(one.copy, one.spec, one.manifest, one.checksums)
+        assert tier.find(one.copy, verify_bytes=False) == Found(
+            one.copy, one.spec, one.manifest, one.checksums
+        )
         tier.release(one.instance)
         expect(TierLost, tier.find, one.copy)
         self.assert_gone(tier, one)
@@ -293,7 +325,8 @@ class TierConformance:
         tier.release(one.instance)
         again = self.sample(1)
         self.put(tier, again)
-        if self.slots:  # without slots the two instances have one name, and the node sees to the order
+        # Without slots the two instances have one name, and the node sees to the order.
+        if self.slots:
             tier.release(one.instance)
         self.assert_readable(tier, again)
 
@@ -306,7 +339,9 @@ class TierConformance:
         self.write(tier, samples[3])
         report = tier.scan()
         assert [found.copy.revision for found in report.found] == [1, 2, 3]
-        for found, sample in zip(report.found, sorted(samples[:3], key=lambda each: each.copy), strict=True):
+        for found, sample in zip(
+            report.found, sorted(samples[:3], key=lambda each: each.copy), strict=True
+        ):
             assert (found.spec, found.manifest) == (sample.spec, sample.manifest)
             assert found.checksums == sample.checksums
         assert (report.damaged, report.refused, report.foreign) == ((), (), ())
@@ -356,7 +391,10 @@ def kit_tests(kit: type[TierConformance]) -> list[str]:
 
 
 def run_kit(kit: type[TierConformance]) -> dict[str, Exception]:
-    """Run a tier suite without pytest. Returns the failed tests with their exceptions. Skipped tests are omitted."""
+    """Run a tier suite without pytest.
+
+    Returns the failed tests with their exceptions. Skipped tests are omitted.
+    """
     failed: dict[str, Exception] = {}
     for name in kit_tests(kit):
         case = kit()
@@ -373,7 +411,10 @@ def run_kit(kit: type[TierConformance]) -> dict[str, Exception]:
 
 
 class FolderTierConformance(TierConformance):
-    """The conformance suite for persistent tiers. Override `open_in`; set `exclusive` if the tier cannot share its folder."""
+    """The conformance suite for persistent tiers.
+
+    Override `open_in`; set `exclusive` if the tier cannot share its folder.
+    """
 
     exclusive = False
 
@@ -397,10 +438,16 @@ class FolderTierConformance(TierConformance):
                 raw[at] ^= 4
                 path.write_bytes(raw)
                 return
-        raise AssertionError(f"no file contains block {block} verbatim: {type(self).__name__} must implement `turn_a_bit`")
+        raise AssertionError(
+            f"no file contains block {block} verbatim: {type(self).__name__} must implement "
+            "`turn_a_bit`"
+        )
 
     def outages(self) -> Iterator[str]:
-        """Make the tier's storage disappear, yield once per kind of absence, then restore it. Override if it is not a folder."""
+        """Make the tier's storage disappear, yield once per kind of absence, then restore it.
+
+        Override if it is not a folder.
+        """
         (self.folder / "tier").rename(self.folder / "away")
         yield "no folder"
         (self.folder / "tier").mkdir(exist_ok=True)
@@ -423,7 +470,9 @@ class FolderTierConformance(TierConformance):
         tier, one, two = self.fresh(), self.sample(1), self.sample(2)
         self.put(tier, one)
         self.write(tier, two)
-        open_to_others = [path.name for path in (self.folder / "tier").iterdir() if path.stat().st_mode & 0o077]
+        open_to_others = [
+            path.name for path in (self.folder / "tier").iterdir() if path.stat().st_mode & 0o077
+        ]
         assert open_to_others == []
         assert (self.folder / "tier").stat().st_mode & 0o077 == 0
 
@@ -490,10 +539,15 @@ class FolderTierConformance(TierConformance):
 
 
 class FileTierConformance(FolderTierConformance):
-    """The conformance suite for subclasses of `FileTier`, which store one file per copy through `Files`."""
+    """The conformance suite for subclasses of `FileTier`, which store one file per copy through
+    `Files`.
+    """
 
     def open_in(self, directory: Path, files: RecordingFiles | None = None) -> FolderTier:
-        """Open the tier in `directory`. If `files` is given, route all changes through it so that crashes can be simulated."""
+        """Open the tier in `directory`.
+
+        If `files` is given, route all changes through it so that crashes can be simulated.
+        """
         raise AssertionError(f"{type(self).__name__} must implement `open_in`")
 
     def test_a_power_loss_at_any_point_leaves_whole_copies_or_none(self) -> None:
@@ -512,7 +566,9 @@ class FileTierConformance(FolderTierConformance):
                 report = after.scan()
                 assert report.damaged == (), f"{image.story}: {report.damaged}"
                 told = {str(found.copy) for found in report.found}
-                assert told >= set(image.marks), f"{image.story}: a copy that was reported as sealed is lost"
+                assert told >= set(image.marks), (
+                    f"{image.story}: a copy that was reported as sealed is lost"
+                )
                 for found in report.found:
                     self.assert_readable(after, samples[found.copy])
             finally:
@@ -546,7 +602,11 @@ class FileTierConformance(FolderTierConformance):
         self.put(tier, one)
         files.failing = True
         report = tier.scan()
-        assert (report.found, report.damaged, [damage.copy for damage in report.unread]) == ((), (), [one.copy])
+        assert (report.found, report.damaged, [damage.copy for damage in report.unread]) == (
+            (),
+            (),
+            [one.copy],
+        )
         expect(TierIo, tier.find, one.copy)
         files.failing = False
         assert tier.scan().found == (tier.find(one.copy),)

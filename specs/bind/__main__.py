@@ -1,10 +1,12 @@
-"""The model, checked and bound to the machines: `python specs/bind [--small] [--json]`; `make spec` runs it.
+"""The model, checked and bound to the machines: `python specs/bind [--small] [--json]`; `make spec`
+runs it.
 
     safety      TLC on specs/pinfold_mc.cfg, with symmetry
     liveness    TLC on specs/pinfold_live.cfg and specs/pinfold_live_restart.cfg
     spoilt      the model with one thing spoilt must be refused, once for each of spoilt.py
     equality    per slice: state sets (and labelled edges) of TLC and of the machines are equal
-    traces      recorded runs of the embedded cluster are behaviours of the model; a spoilt one is refused at its event
+    traces      recorded runs of the embedded cluster are behaviours of the model; a spoilt one is
+                refused at its event
     walks       random walks of TLC, taken again by the machines
     coverage    every action of the model was seen in an accepted trace
 
@@ -67,7 +69,14 @@ def liveness(report: Report, folder: Path, small: bool) -> None:
     if not small:
         bounds = "2 nodes, a move: writing, moving, evicting, freeing end"
         _model(report, "liveness", folder, "pinfold_live", "pinfold_live", bounds)
-    _model(report, "liveness", folder, "pinfold_live", "pinfold_live_restart", "1 node, the directory starts again: the same")
+    _model(
+        report,
+        "liveness",
+        folder,
+        "pinfold_live",
+        "pinfold_live_restart",
+        "1 node, the directory starts again: the same",
+    )
 
 
 def _model(report: Report, part: str, folder: Path, module: str, config: str, bounds: str) -> None:
@@ -76,9 +85,14 @@ def _model(report: Report, part: str, folder: Path, module: str, config: str, bo
     verdict = tlc.run(folder, module)
     report.say(
         part,
-        f"{config}: {verdict.distinct:,} states, {verdict.generated:,} steps, {verdict.seconds:.0f} s ({bounds})",
-        config=config, bounds=bounds, states=verdict.distinct, steps=verdict.generated, seconds=round(verdict.seconds, 1),
-    )  # fmt: skip
+        f"{config}: {verdict.distinct:,} states, {verdict.generated:,} steps, "
+        f"{verdict.seconds:.0f} s ({bounds})",
+        config=config,
+        bounds=bounds,
+        states=verdict.distinct,
+        steps=verdict.generated,
+        seconds=round(verdict.seconds, 1),
+    )
     if verdict.violated:
         report.fail(f"{config}: {verdict.violated}\n{verdict.text[-4000:]}")
 
@@ -86,9 +100,17 @@ def _model(report: Report, part: str, folder: Path, module: str, config: str, bo
 def spoilt(report: Report, folder: Path, small: bool) -> None:
     for at, one in enumerate(SPOILT[:2] if small else SPOILT):
         found, seconds = refused(one, folder / str(at))
-        report.say("spoilt", f"{one.name}: {found or 'not found'}, {seconds:.0f} s", name=one.name, found=found)
+        report.say(
+            "spoilt",
+            f"{one.name}: {found or 'not found'}, {seconds:.0f} s",
+            name=one.name,
+            found=found,
+        )
         if found not in one.finds:
-            report.fail(f"the spoilt model '{one.name}' was to be refused by {one.finds}, and was by '{found}'")
+            report.fail(
+                f"the spoilt model '{one.name}' was to be refused by {one.finds}, and was by "
+                f"'{found}'"
+            )
 
 
 def equality(report: Report, folder: Path, small: bool) -> None:
@@ -101,9 +123,9 @@ def equality(report: Report, folder: Path, small: bool) -> None:
         edges = f", {result.edges:,} labelled edges = {result.tlc_edges:,}" if one.edges else ""
         report.say(
             "equality",
-            f"{one.name}: {result.states:,} states of the machines = {result.tlc_states:,} of TLC{edges}; {result.steps:,} "
-            f"steps, {result.again:,} worlds expanded again; {result.machine_seconds:.0f} s + {result.tlc_seconds:.0f} s "
-            f"({one.about})",
+            f"{one.name}: {result.states:,} states of the machines = {result.tlc_states:,} of "
+            f"TLC{edges}; {result.steps:,} steps, {result.again:,} worlds expanded again; "
+            f"{result.machine_seconds:.0f} s + {result.tlc_seconds:.0f} s ({one.about})",
             **attrs.asdict(result),
         )
         for difference in result.differences:
@@ -115,14 +137,18 @@ def traces(report: Report, folder: Path, small: bool) -> None:
     result = validate(40 if small else 1_000, 60, folder)
     report.say(
         "traces",
-        f"{result.accepted:,} of {result.traces:,} runs accepted, {result.events:,} events, {result.seconds:.0f} s; one spoilt "
-        f"at event {result.spoilt_at}, refused at {result.refused_at}",
+        f"{result.accepted:,} of {result.traces:,} runs accepted, {result.events:,} events, "
+        f"{result.seconds:.0f} s; one spoilt at event {result.spoilt_at}, refused at "
+        f"{result.refused_at}",
         **attrs.asdict(result),
     )
     for difference in result.differences:
         report.fail(difference)
     unseen = [name for name in actions_of_the_model() if name not in result.names]
-    line = f"{len(result.names)} actions seen in accepted traces, unseen: {', '.join(unseen) or 'none'}"
+    line = (
+        f"{len(result.names)} actions seen in accepted traces, unseen: "
+        f"{', '.join(unseen) or 'none'}"
+    )
     report.say("coverage", line, unseen=unseen)
     if unseen and not small:
         report.fail(f"no accepted trace has {', '.join(unseen)}")
@@ -131,17 +157,24 @@ def traces(report: Report, folder: Path, small: bool) -> None:
 def walks(report: Report, folder: Path, small: bool) -> None:
     for one in WALKS[:1] if small else WALKS:
         result = replay(one, folder / one.name, 5 if small else 60, 60, seed=1)
-        line = f"{one.name}: {result.walks} walks, {result.steps:,} steps taken again, {result.seconds:.0f} s ({one.about})"
+        line = (
+            f"{one.name}: {result.walks} walks, {result.steps:,} steps taken again, "
+            f"{result.seconds:.0f} s ({one.about})"
+        )
         report.say("walks", line, **attrs.asdict(result))
         for difference in result.differences:
             report.fail(difference)
 
 
 def main(arguments: list[str]) -> int:
-    parser = argparse.ArgumentParser(prog="specs/bind", description="the TLA+ model, checked and bound to the machines")
+    parser = argparse.ArgumentParser(
+        prog="specs/bind", description="the TLA+ model, checked and bound to the machines"
+    )
     parser.add_argument("--small", action="store_true", help="a slice of it, in about a minute")
     parser.add_argument("--json", action="store_true", help="one object on standard output")
-    parser.add_argument("--only", choices=PARTS, action="append", help="this part (may be repeated)")
+    parser.add_argument(
+        "--only", choices=PARTS, action="append", help="this part (may be repeated)"
+    )
     given = parser.parse_args(arguments)
     try:
         tlc.java()
@@ -159,10 +192,18 @@ def main(arguments: list[str]) -> int:
                 report.fail(f"{part}: {failed}")
     seconds = time.monotonic() - begun
     if given.json:
-        told = {"ok": not report.wrong, "seconds": round(seconds, 1), "wrong": report.wrong, **report.data}
+        told = {
+            "ok": not report.wrong,
+            "seconds": round(seconds, 1),
+            "wrong": report.wrong,
+            **report.data,
+        }
         print(json.dumps(told, default=list))
     else:
-        print(f"{'all holds' if not report.wrong else f'{len(report.wrong)} differences'}, {seconds:.0f} s")
+        print(
+            f"{'all holds' if not report.wrong else f'{len(report.wrong)} differences'}, "
+            f"{seconds:.0f} s"
+        )
     return 1 if report.wrong else 0
 
 

@@ -1,8 +1,9 @@
-"""State sets of TLC and of the real machines, equal in both directions; labelled edges too where the slice says so.
+"""State sets of TLC and of the real machines, equal in both directions; labelled edges too where
+the slice says so.
 
-The machines are enumerated breadth first. Two worlds with the same projection are taken for one: that this loses nothing is
-itself tested, by taking all steps of a sample of the worlds that were met again in another shape (`again`) and comparing
-their edges.
+The machines are enumerated breadth first. Two worlds with the same projection are taken for one:
+that this loses nothing is itself tested, by taking all steps of a sample of the worlds that were
+met again in another shape (`again`) and comparing their edges.
 """
 
 from __future__ import annotations
@@ -24,7 +25,10 @@ Edge = tuple[View, str, View]
 
 @define
 class Found:
-    """What the machines can reach. `again`: how many worlds of a known projection were expanded once more."""
+    """What the machines can reach.
+
+    `again`: how many worlds of a known projection were expanded once more.
+    """
 
     states: dict[View, None] = field(factory=dict)
     edges: dict[Edge, None] = field(factory=dict)
@@ -36,7 +40,9 @@ class Found:
 
 
 def enumerate_machines(one: Slice, states: States, sample_every: int = 50) -> Found:
-    """All reachable projections of the machines' states, and the edges between them if asked for."""
+    """All reachable projections of the machines' states, and the edges between them if asked
+    for.
+    """
     begun = time.monotonic()
     projection = Projection(one, states)
     steps = Steps(projection)
@@ -74,7 +80,9 @@ def enumerate_machines(one: Slice, states: States, sample_every: int = 50) -> Fo
         if out_again != successors[here]:
             one_way = {label for label, _ in out_again - successors[here]}
             other = {label for label, _ in successors[here] - out_again}
-            found.differences.append(f"two worlds of one projection part: {sorted(one_way)} against {sorted(other)}")
+            found.differences.append(
+                f"two worlds of one projection part: {sorted(one_way)} against {sorted(other)}"
+            )
     found.seconds = time.monotonic() - begun
     return found
 
@@ -99,7 +107,13 @@ class Compared:
 def compare(one: Slice, folder: Path) -> Compared:
     """Enumerate both sides at once, and compare."""
     states = States()
-    tlc.lay_out(folder, **{f"{one.name}__tla": one.module(), f"{one.name}__cfg": one.settings("INVARIANT Safe", ACTIONS)})
+    tlc.lay_out(
+        folder,
+        **{
+            f"{one.name}__tla": one.module(),
+            f"{one.name}__cfg": one.settings("INVARIANT Safe", ACTIONS),
+        },
+    )
     dump = ("-dump", "dot,actionlabels", "graph") if one.edges else ("-dump", "states")
     with ThreadPoolExecutor(1) as other_core:
         running = other_core.submit(tlc.run, folder, one.name, *dump)
@@ -112,7 +126,9 @@ def compare(one: Slice, folder: Path) -> Compared:
     if one.edges:
         texts, arrows = tlc.drawn(folder / "graph.dot")
         views = {name: of_texts(states, text) for name, text in texts.items()}
-        edges = {(views[a], label, views[b]): None for a, label, b in arrows if views[a] != views[b]}
+        edges = {
+            (views[a], label, views[b]): None for a, label, b in arrows if views[a] != views[b]
+        }
         reached = dict.fromkeys(views.values())
     else:
         reached = {of_texts(states, text): None for text in tlc.dumped(folder / "states.dump")}
@@ -120,9 +136,18 @@ def compare(one: Slice, folder: Path) -> Compared:
     if one.edges:
         differences += told(states, "edge", found.edges, edges)
     return Compared(
-        one.name, len(found.states), len(reached), len(found.edges), len(edges), found.steps, found.again, found.seconds,
-        verdict.seconds, found.labels, differences,
-    )  # fmt: skip
+        one.name,
+        len(found.states),
+        len(reached),
+        len(found.edges),
+        len(edges),
+        found.steps,
+        found.again,
+        found.seconds,
+        verdict.seconds,
+        found.labels,
+        differences,
+    )
 
 
 ACTIONS = "PROPERTIES EPOCH1 COPY3 INV1 NUMBER1 USE2 USE3"
@@ -138,7 +163,10 @@ def told(states: States, what: str, machines: dict[Any, None], model: dict[Any, 
     for side, here, there in (("the machines", machines, model), ("the model", model, machines)):
         missing = [thing for thing in here if thing not in there]
         if missing:
-            lines.append(f"{len(missing)} {what}s of {side} alone, the first:\n{describe(states, missing[0])}")
+            lines.append(
+                f"{len(missing)} {what}s of {side} alone, the first:\n"
+                f"{describe(states, missing[0])}"
+            )
     return lines
 
 
@@ -155,8 +183,14 @@ def describe(states: States, thing: Any) -> str:
 
 def difference(states: States, before: View, after: View) -> str:
     lines = []
-    for part, a, b in (("dir", before[0], after[0]), ("node", before[1], after[1]), ("left", before[3], after[3])):
+    for part, a, b in (
+        ("dir", before[0], after[0]),
+        ("node", before[1], after[1]),
+        ("left", before[3], after[3]),
+    ):
         if a != b:
             lines.append(f"    {part}  {states.parts.items[b]}")
-    lines += [f"    sent {states.messages.items[number]}" for number in sorted(after[2] - before[2])]
+    lines += [
+        f"    sent {states.messages.items[number]}" for number in sorted(after[2] - before[2])
+    ]
     return "\n".join(lines)

@@ -1,8 +1,9 @@
 """Runs of the embedded cluster, recorded as actions of the model.
 
-Every step of a directory or node that changes its projection, or sends something new, becomes one action, or several where the
-model takes one step as several (then only the last is observed). A step that no action stands for raises `Unmapped`. One that is
-beyond the model (a session that is opened later, one copy more than it has) ends the trace before it.
+Every step of a directory or node that changes its projection, or sends something new, becomes one
+action, or several where the model takes one step as several (then only the last is observed). A
+step that no action stands for raises `Unmapped`. One that is beyond the model (a session that is
+opened later, one copy more than it has) ends the trace before it.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from values import States, record
 from world import DURABLE, SPEC, Projection, World, heard, learnt, node_name
 
 from pinfold.backends.metadata.memory import MemoryStore
-from pinfold.backends.tiers.bytework import InlineByteWork
+from pinfold.backends.tiers.executor import InlineByteWork
 from pinfold.core import commands, orders, reports, requests
 from pinfold.core.commands import Command
 from pinfold.core.directory.state import RECORD_TYPES
@@ -29,14 +30,29 @@ from pinfold.embedded import DIRECTORY, EmbeddedCluster, EmbeddedConfig, Member
 
 ROLES = ("GONE", "INCOMING", "AUTHORITATIVE", "REPLICA", "RETIRING", "FREEING")
 PHASES = (
-    "none", "reserved", "storing", "stored", "verifying", "asked", "filling", "checking", "verified", "failed", "freeing"
-)  # fmt: skip
+    "none",
+    "reserved",
+    "storing",
+    "stored",
+    "verifying",
+    "asked",
+    "filling",
+    "checking",
+    "verified",
+    "failed",
+    "freeing",
+)
 PATHS = {
-    ("reserved", "storing"): ("Write",), ("stored", "storing"): ("WriteAgain",), ("storing", "stored"): ("Stored",),
-    ("storing", "verifying"): ("Stored", "EndWrite"), ("stored", "verifying"): ("EndWrite",),
+    ("reserved", "storing"): ("Write",),
+    ("stored", "storing"): ("WriteAgain",),
+    ("storing", "stored"): ("Stored",),
+    ("storing", "verifying"): ("Stored", "EndWrite"),
+    ("stored", "verifying"): ("EndWrite",),
     ("verifying", "verified"): ("Verified",),
-    ("asked", "filling"): ("BlocksCame",), ("filling", "checking"): ("Filled",), ("checking", "verified"): ("Checked",),
-}  # fmt: skip
+    ("asked", "filling"): ("BlocksCame",),
+    ("filling", "checking"): ("Filled",),
+    ("checking", "verified"): ("Checked",),
+}
 """From what a node had of a copy to what it has: the actions."""
 
 Action = tuple[str, tuple[Any, ...]]
@@ -67,7 +83,9 @@ class Trace:
 class SlowWork:
     """Byte work that takes its time, so that other things happen meanwhile."""
 
-    def __init__(self, inner: InlineByteWork, cluster: EmbeddedCluster, chance: random.Random) -> None:
+    def __init__(
+        self, inner: InlineByteWork, cluster: EmbeddedCluster, chance: random.Random
+    ) -> None:
         self._inner = inner
         self._cluster = cluster
         self._chance = chance
@@ -78,7 +96,9 @@ class SlowWork:
 
     def poll(self) -> list[Any]:
         now = self._cluster.now
-        self._waiting += [(now + self._chance.choice((0, 0, 3, 30, 300)), done) for done in self._inner.poll()]
+        self._waiting += [
+            (now + self._chance.choice((0, 0, 3, 30, 300)), done) for done in self._inner.poll()
+        ]
         due = [done for at, done in self._waiting if at <= now]
         self._waiting = [(at, done) for at, done in self._waiting if at > now]
         return due
@@ -95,7 +115,9 @@ class RecordedCluster(EmbeddedCluster):
         super().__init__(config, store=MemoryStore(RECORD_TYPES, store_id="spec"))
 
     def was_registered(self, name: str) -> bool:
-        """Whether this boot's `Register` was sent since the recording began, so that it may arrive once more."""
+        """Whether this boot's `Register` was sent since the recording began, so that it may arrive
+        once more.
+        """
         assert self._world is not None
         sent = {"k": "register", "n": int(name[1:]), "boot": self.boots[name], "over": 0}
         number = self._projection.states.messages.number.get(record(**sent))
@@ -109,16 +131,24 @@ class RecordedCluster(EmbeddedCluster):
         return SlowWork(super()._bytework(name), self, self._chance)
 
     def record(self) -> None:
-        """The model's first state: every node registered and ready, sessions open, nothing under way."""
+        """The model's first state: every node registered and ready, sessions open, nothing under
+        way.
+        """
         state = self.state
         count = self._projection.slice.nodes
         self._world = World(
-            self.directory, tuple([self.node(str(node_name(n))) for n in range(1, count + 1)]), {}, (),
-            tuple(state.sessions), incarnations=tuple([(state.nodes[node_name(n)].incarnation,) for n in range(1, count + 1)]),
+            self.directory,
+            tuple([self.node(str(node_name(n))) for n in range(1, count + 1)]),
+            {},
+            (),
+            tuple(state.sessions),
+            incarnations=tuple(
+                [(state.nodes[node_name(n)].incarnation,) for n in range(1, count + 1)]
+            ),
             boots=(1,) * count,
-        )  # fmt: skip
+        )
 
-    # ---- stepping --------------------------------------------------------------------------------------------
+    # ---- stepping
 
     def _step(self, member: Member, event: Any) -> None:
         world = self._world
@@ -159,7 +189,7 @@ class RecordedCluster(EmbeddedCluster):
         fresh = not sent.keys() <= world.msgs.keys()
         return (evolve(world, msgs={**sent, **world.msgs}) if fresh else world), fresh
 
-    # ---- the directory ---------------------------------------------------------------------------------------
+    # ---- the directory
 
     def _causes(self) -> tuple[tuple[int, ...], tuple[int, ...], tuple[int, ...]]:
         """What is due at the Tick that comes: sessions, nodes, copies."""
@@ -167,7 +197,9 @@ class RecordedCluster(EmbeddedCluster):
         state, config = self.state, self.directory.config
         last = self.now if state.last_now is None else state.last_now
         clock = state.meta.clock_ms + min(max(0, self.now - last), config.max_step_ms)
-        sessions = [self._session(number) for number, due in state.session_due.items() if due <= clock]
+        sessions = [
+            self._session(number) for number, due in state.session_due.items() if due <= clock
+        ]
         nodes = [int(name[1:]) for name, due in state.node_due.items() if due <= clock]
         copies = [
             self._world.born.index(copy.id) + 1
@@ -183,7 +215,9 @@ class RecordedCluster(EmbeddedCluster):
             return 1
         return self._world.sessions.index(number) + 1
 
-    def _after_directory(self, world: World, event: Any, before: dict[str, Any], causes: Any, ready: Ready) -> None:
+    def _after_directory(
+        self, world: World, event: Any, before: dict[str, Any], causes: Any, ready: Ready
+    ) -> None:
         if any(number not in world.sessions for number in self.state.sessions):
             self.trace.ends = "a new session"
             return
@@ -202,13 +236,17 @@ class RecordedCluster(EmbeddedCluster):
             raise Unmapped(f"the directory at {event}: {before} -> {after}")
         self._write(actions, seen_directory(after))
 
-    def _named(self, event: Any, before: dict[str, Any], after: dict[str, Any], causes: Any, ready: Ready) -> list[Action]:
+    def _named(
+        self, event: Any, before: dict[str, Any], after: dict[str, Any], causes: Any, ready: Ready
+    ) -> list[Action]:
         world = self._world
         assert world is not None
         if isinstance(event, Tick):
             return [("Tick", tuple([frozenset(some) for some in causes]))]
         if isinstance(event, Command):
-            return self._commanded(world.sessions.index(event.session) + 1, event.body, before, after)
+            return self._commanded(
+                world.sessions.index(event.session) + 1, event.body, before, after
+            )
         if isinstance(event, commands.CloseSession):
             return [("CloseSession", (world.sessions.index(event.session) + 1,))]
         n = int(event.node[1:])
@@ -219,7 +257,10 @@ class RecordedCluster(EmbeddedCluster):
         current = before["alive"][n - 1] and before["inc"][n - 1] == inc
         if isinstance(event, reports.Heartbeat):
             new = self._heard(n, inc, event, before, after, ready) if current else []
-            asks = any(isinstance(send.message, orders.HeartbeatSeen) and send.message.inventory for send in ready.send)
+            asks = any(
+                isinstance(send.message, orders.HeartbeatSeen) and send.message.inventory
+                for send in ready.send
+            )
             return [*new, ("HearHeartbeat", (n, inc, event.term))] if asks or not new else new
         if isinstance(event, reports.Inventory):
             if not current:
@@ -229,15 +270,30 @@ class RecordedCluster(EmbeddedCluster):
         if isinstance(event, reports.Report):
             if not current:
                 return [("StaleReport", ("fact", n, inc))]
-            return [("HearFact", (n, inc, DURABLE[type(fact)], world.born.index(fact.copy) + 1)) for fact in event.facts]
+            return [
+                ("HearFact", (n, inc, DURABLE[type(fact)], world.born.index(fact.copy) + 1))
+                for fact in event.facts
+            ]
         return []
 
     def _heard(
-        self, n: int, inc: int, beat: reports.Heartbeat, before: dict[str, Any], after: dict[str, Any], ready: Ready
+        self,
+        n: int,
+        inc: int,
+        beat: reports.Heartbeat,
+        before: dict[str, Any],
+        after: dict[str, Any],
+        ready: Ready,
     ) -> list[Action]:
-        """The facts that a heartbeat repeats and that were news: the model's reports are never lost for good."""
+        """The facts that a heartbeat repeats and that were news: the model's reports are never lost
+        for good.
+        """
         assert self._world is not None
-        freed = {send.message.body.copy for send in ready.send if isinstance(getattr(send.message, "body", None), orders.Free)}
+        freed = {
+            send.message.body.copy
+            for send in ready.send
+            if isinstance(getattr(send.message, "body", None), orders.Free)
+        }
         heard = []
         for fact in beat.facts:
             c = self._world.born.index(fact.copy) + 1
@@ -245,15 +301,25 @@ class RecordedCluster(EmbeddedCluster):
                 continue
             told = record(k="fact", n=n, inc=inc, f=DURABLE[type(fact)], c=c)
             if self._projection.states.messages.number.get(told) not in self._world.msgs:
-                self.trace.ends = "a fact is told again in a later registration; the model's nodes leave that to the inventory"
+                self.trace.ends = (
+                    "a fact is told again in a later registration; the model's nodes leave that "
+                    "to the inventory"
+                )
             heard.append(("HearFact", (n, inc, DURABLE[type(fact)], c)))
         return heard
 
-    def _commanded(self, s: int, body: Any, before: dict[str, Any], after: dict[str, Any]) -> list[Action]:
+    def _commanded(
+        self, s: int, body: Any, before: dict[str, Any], after: dict[str, Any]
+    ) -> list[Action]:
         pins = [b - a for a, b in zip(before["pins"][s - 1], after["pins"][s - 1], strict=True)]
         refs = after["refs"][s - 1] - before["refs"][s - 1]
-        if isinstance(body, commands.Create) and body.avoid and before["state"] == "WRITING" != after["state"]:
-            return [("Tick", (frozenset(), frozenset(), frozenset({before["target"]})))]  # as if its time were up
+        if (
+            isinstance(body, commands.Create)
+            and body.avoid
+            and before["state"] == "WRITING" != after["state"]
+        ):
+            # As if its time were up.
+            return [("Tick", (frozenset(), frozenset(), frozenset({before["target"]})))]
         if after["born"] > before["born"]:
             place = dict(after["list"][after["born"] - 1])["node"]
             if isinstance(body, commands.Create):
@@ -275,9 +341,11 @@ class RecordedCluster(EmbeddedCluster):
             actions += [("Pin" if change > 0 else "Unpin", (s, c))] * abs(change)
         return actions + [("Ref" if refs > 0 else "Unref", (s,))] * abs(refs)
 
-    # ---- nodes -----------------------------------------------------------------------------------------------
+    # ---- nodes
 
-    def _after_node(self, world: World, n: int, event: Any, before: dict[str, Any], ready: Ready) -> None:
+    def _after_node(
+        self, world: World, n: int, event: Any, before: dict[str, Any], ready: Ready
+    ) -> None:
         world = heard(world, self.node(str(node_name(n))))
         after = self._node_part(world, n)
         self._world, fresh = self._sent(world, ready)
@@ -288,7 +356,9 @@ class RecordedCluster(EmbeddedCluster):
             raise Unmapped(f"{node_name(n)} at {event}: {before} -> {after}")
         self._write(actions, seen_node(after))
 
-    def _at_node(self, n: int, event: Any, before: dict[str, Any], after: dict[str, Any], ready: Ready) -> list[Action]:
+    def _at_node(
+        self, n: int, event: Any, before: dict[str, Any], after: dict[str, Any], ready: Ready
+    ) -> list[Action]:
         world = self._world
         assert world is not None
         if isinstance(event, orders.Order):
@@ -308,7 +378,9 @@ class RecordedCluster(EmbeddedCluster):
             actions.append(("EndWriteAgain", (n, world.born.index(event.copy) + 1)))
         return actions
 
-    def _changed(self, n: int, c: int, event: Any, was: dict[str, Any], now: dict[str, Any]) -> list[Action]:
+    def _changed(
+        self, n: int, c: int, event: Any, was: dict[str, Any], now: dict[str, Any]
+    ) -> list[Action]:
         """What happened to one copy at a node, by what has become of it."""
         ended = [("Served", (n, c, t)) for t in sorted(was["serve"] - now["serve"])]
         if (was["ph"], now["ph"]) in PATHS:
@@ -318,15 +390,23 @@ class RecordedCluster(EmbeddedCluster):
         if now["ph"] == "failed" and was["ph"] != "failed":
             if isinstance(event, requests.AbortWrite):
                 return [("AbortWrite", (n, c))]
-            return [("SourceRefused" if isinstance(event, requests.NodeRefused) else "JobDeadline", (n, c))]
+            return [
+                (
+                    "SourceRefused" if isinstance(event, requests.NodeRefused) else "JobDeadline",
+                    (n, c),
+                )
+            ]
         if was["ph"] != now["ph"]:
             raise Unmapped(f"{node_name(n)} at {event}: copy {c} {was} -> {now}")
         change = now["touch"] - was["touch"]
         if change > 0:
             return [*ended, *[("ReaderComes", (n, c))] * change]
-        return [*ended, *[("ReaderGoes" if now["ph"] == "verified" else "TouchEnds", (n, c))] * -change]
+        return [
+            *ended,
+            *[("ReaderGoes" if now["ph"] == "verified" else "TouchEnds", (n, c))] * -change,
+        ]
 
-    # ---- life and death --------------------------------------------------------------------------------------
+    # ---- life and death
 
     def start_directory(self) -> None:
         super().start_directory()
@@ -345,7 +425,9 @@ class RecordedCluster(EmbeddedCluster):
         machine: Node = self.node(name)
         boots = (*world.boots[: n - 1], self.boots[name], *world.boots[n:])
         world = evolve(world, nodes=(*world.nodes[: n - 1], machine, *world.nodes[n:]), boots=boots)
-        register = self._projection.states.messages.put(record(k="register", n=n, boot=self.boots[name], over=0))
+        register = self._projection.states.messages.put(
+            record(k="register", n=n, boot=self.boots[name], over=0)
+        )
         self._world = evolve(world, msgs={**world.msgs, register: (DIRECTORY, None)})
         self._write([("Crash", (n,))], seen_node(self._node_part(self._world, n)))
 
@@ -359,7 +441,7 @@ NOTICES: dict[type, str] = {
 }
 
 
-# ---- what is observed ----------------------------------------------------------------------------------------
+# ---- what is observed
 
 
 def code(digits: list[int]) -> int:
@@ -371,7 +453,15 @@ def seen_directory(part: dict[str, Any]) -> tuple[Any, ...]:
     listed = [dict(copy) for copy in part["list"]]
     roles = [ROLES.index(copy["role"]) + (6 if copy["absent"] else 0) for copy in listed]
     held = [sum(1 for pins in part["pins"] if pins[c] > 0) for c in range(len(listed))]
-    return part["state"], part["term"], part["epoch"], part["born"], code(roles), code(held), part["leaving"]
+    return (
+        part["state"],
+        part["term"],
+        part["epoch"],
+        part["born"],
+        code(roles),
+        code(held),
+        part["leaving"],
+    )
 
 
 def seen_node(part: dict[str, Any]) -> tuple[Any, ...]:

@@ -1,7 +1,8 @@
-"""Walks that TLC takes at random through the model, taken again by the real machines, state by state.
+"""Walks that TLC takes at random through the model, taken again by the real machines, state by
+state.
 
-A walk gives states, not actions: at each one, every step that the machines can take is taken, and one of them must end in the
-walk's next state.
+A walk gives states, not actions: at each one, every step that the machines can take is taken, and
+one of them must end in the walk's next state.
 """
 
 from __future__ import annotations
@@ -34,8 +35,20 @@ class Replayed:
 def replay(one: Slice, folder: Path, walks: int, depth: int, seed: int) -> Replayed:
     """Let TLC walk, and follow."""
     begun = time.monotonic()
-    tlc.lay_out(folder, **{f"{one.name}__tla": one.module(), f"{one.name}__cfg": one.settings("INVARIANT Safe")})
-    tlc.run(folder, one.name, "-simulate", f"file=walk,num={walks}", "-depth", str(depth), "-seed", str(seed))
+    tlc.lay_out(
+        folder,
+        **{f"{one.name}__tla": one.module(), f"{one.name}__cfg": one.settings("INVARIANT Safe")},
+    )
+    tlc.run(
+        folder,
+        one.name,
+        "-simulate",
+        f"file=walk,num={walks}",
+        "-depth",
+        str(depth),
+        "-seed",
+        str(seed),
+    )
     result = Replayed()
     for path in sorted(folder.glob("walk_*")):
         result.walks += 1
@@ -54,7 +67,10 @@ def follow(one: Slice, path: Path, result: Replayed) -> None:
         here = projection.view(world)
         if there == here:
             continue
-        found = next(((label, after) for label, after in steps.of(world) if projection.view(after) == there), None)
+        found = next(
+            ((label, after) for label, after in steps.of(world) if projection.view(after) == there),
+            None,
+        )
         if found is None:
             change = f"{describe(states, here)}\n  ->\n{difference(states, here, there)}"
             result.differences.append(f"{path.name}: the machines can't take step {at}\n{change}")

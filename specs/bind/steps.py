@@ -1,8 +1,10 @@
-"""Everything that can happen in a world: `(label, world after)`; labels are the names of the model's actions.
+"""Everything that can happen in a world: `(label, world after)`; labels are the names of the
+model's actions.
 
-Commands are tried in every state, also where the machines refuse them: what changes something must be a step of the model, what
-is refused must change nothing. Each step goes through a machine's one door; nothing here knows a rule of the protocol. What is
-due is not modelled: a step makes one thing due and then gives a Tick.
+Commands are tried in every state, also where the machines refuse them: what changes something must
+be a step of the model, what is refused must change nothing. Each step goes through a machine's one
+door; nothing here knows a rule of the protocol. What is due is not modelled: a step makes one thing
+due and then gives a Tick.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ from world import (
 from pinfold.core import commands, events, orders, reports, requests
 from pinfold.core.commands import Body, Command
 from pinfold.core.directory import Directory
-from pinfold.core.directory.indexes import settle
+from pinfold.core.directory.records.indexes import settle
 from pinfold.core.directory.state import DirectoryState
 from pinfold.core.events import Tick
 from pinfold.core.evolve import evolve
@@ -61,10 +63,14 @@ class Steps:
                 yield from self._at_node(world, n)
             yield from self._death(world, n)
 
-    # ---- stepping --------------------------------------------------------------------------------------------
+    # ---- stepping
 
     def _directory(
-        self, world: World, event: Any, prepare: Callable[[DirectoryState], None] | None = None, spend: str = ""
+        self,
+        world: World,
+        event: Any,
+        prepare: Callable[[DirectoryState], None] | None = None,
+        spend: str = "",
     ) -> World:
         """The directory steps; its commit is durable and its messages are under way."""
         directory = world.directory.copy()
@@ -72,18 +78,34 @@ class Steps:
             prepare(directory.state)
         ready = directory.step(event, NOW)
         tables = written(world.tables, ready.persist) if world.tables else world.tables
-        after = evolve(world, directory=directory, tables=tables, left=spent(world.left, spend), parts=[-1, world.parts[1]])
+        after = evolve(
+            world,
+            directory=directory,
+            tables=tables,
+            left=spent(world.left, spend),
+            parts=[-1, world.parts[1]],
+        )
         return self._sent(learnt(after, ready), ready)
 
     def _node(
-        self, world: World, n: int, event: Any, prepare: Callable[[NodeState], None] | None = None, spend: str = ""
+        self,
+        world: World,
+        n: int,
+        event: Any,
+        prepare: Callable[[NodeState], None] | None = None,
+        spend: str = "",
     ) -> World:
         """A node steps."""
         node = world.nodes[n - 1].copy()
         if prepare is not None:
             prepare(node.state)
         ready = node.step(event, NOW)
-        after = evolve(world, nodes=swapped(world.nodes, n, node), left=spent(world.left, spend), parts=[world.parts[0], -1])
+        after = evolve(
+            world,
+            nodes=swapped(world.nodes, n, node),
+            left=spent(world.left, spend),
+            parts=[world.parts[0], -1],
+        )
         return self._sent(heard(after, node), ready)
 
     def _sent(self, world: World, ready: Any) -> World:
@@ -92,7 +114,7 @@ class Steps:
             return world
         return evolve(world, msgs={**sent, **world.msgs})
 
-    # ---- commands --------------------------------------------------------------------------------------------
+    # ---- commands
 
     def _command(self, world: World, s: int, body: Body, spend: str = "") -> World:
         number = world.sessions[s - 1]
@@ -110,7 +132,9 @@ class Steps:
             yield from self._holds(world, s)
             for n in range(1, self.slice.nodes + 1):
                 for pin in (True, False) if has(world, "create") else ():
-                    after = self._command(world, s, commands.Create(SPEC, node_name(n), pin=pin), "create")
+                    after = self._command(
+                        world, s, commands.Create(SPEC, node_name(n), pin=pin), "create"
+                    )
                     if len(world.born) < len(after.born) <= self.slice.copies:
                         yield "Create", after
         if not sessions:
@@ -124,7 +148,9 @@ class Steps:
 
     def _holds(self, world: World, s: int) -> Iterator[Step]:
         state, number = world.directory.state, world.sessions[s - 1]
-        mine = [hold for hold in state.holds.values() if hold.id.session == number and not hold.lost]
+        mine = [
+            hold for hold in state.holds.values() if hold.id.session == number and not hold.lost
+        ]
         for copy in world.born:
             pins = [hold for hold in mine if hold.copy == copy]
             if len(pins) < self.slice.pins:
@@ -145,23 +171,38 @@ class Steps:
         for n in range(1, self.slice.nodes + 1):
             for allow in (False, True):
                 if has(world, "move"):
-                    after = self._command(world, s, commands.Move(SPEC.group, node_name(n), allow_pinned=allow), "move")
+                    after = self._command(
+                        world,
+                        s,
+                        commands.Move(SPEC.group, node_name(n), allow_pinned=allow),
+                        "move",
+                    )
                     if self._accepted(world, after):
                         yield ("Move" if len(after.born) > len(world.born) else "Adopt"), after
             if has(world, "replicate"):
-                after = self._command(world, s, commands.Replicate(SPEC.group, node_name(n)), "replicate")
+                after = self._command(
+                    world, s, commands.Replicate(SPEC.group, node_name(n)), "replicate"
+                )
                 if self._accepted(world, after):
                     yield "Replicate", after
         if group is not None and group.target != NO_COPY:
-            yield "CancelMove", self._command(world, s, commands.CancelMove(SPEC.group, group.target))
+            yield (
+                "CancelMove",
+                self._command(world, s, commands.CancelMove(SPEC.group, group.target)),
+            )
         for copy in world.born:
             yield "DropReplica", self._command(world, s, commands.DropReplica(SPEC.group, copy))
 
     def _accepted(self, world: World, after: World) -> bool:
-        """A refused command has used up nothing; one that needs more copies than the slice has is beyond its bound."""
-        return len(after.born) <= self.slice.copies and self.projection.view(after)[0] != self.projection.view(world)[0]
+        """A refused command has used up nothing; one that needs more copies than the slice has is
+        beyond its bound.
+        """
+        return (
+            len(after.born) <= self.slice.copies
+            and self.projection.view(after)[0] != self.projection.view(world)[0]
+        )
 
-    # ---- time at the directory -------------------------------------------------------------------------------
+    # ---- time at the directory
 
     def _times(self, world: World) -> Iterator[Step]:
         state = world.directory.state
@@ -169,14 +210,24 @@ class Steps:
         for s in self._open(world):
             if has(world, "close"):
                 number = world.sessions[s - 1]
-                yield "Expire", self._directory(world, Tick(), lambda d, i=number: d.session_due.update({i: NOW}), "close")
+                yield (
+                    "Expire",
+                    self._directory(
+                        world, Tick(), lambda d, i=number: d.session_due.update({i: NOW}), "close"
+                    ),
+                )
         for copy in state.copies.get(SPEC.group, ()):
             if copy.absent or copy.role is Role.INCOMING:
                 label = "AbsentLimit" if copy.absent else "Deadline"
                 yield label, self._directory(world, Tick(), lambda d, i=copy.id: make_due(d, i))
         for node in state.nodes.values():
             if node.alive and has(world, "lapse"):
-                yield "Lapse", self._directory(world, Tick(), lambda d, i=node.name: d.node_due.update({i: NOW}), "lapse")
+                yield (
+                    "Lapse",
+                    self._directory(
+                        world, Tick(), lambda d, i=node.name: d.node_due.update({i: NOW}), "lapse"
+                    ),
+                )
         if has(world, "restart"):
             yield "Restart", self._restart(world)
 
@@ -185,9 +236,15 @@ class Steps:
         directory = world.directory
         again = Directory(directory.config, Directory.load(world.tables))
         tables = written(world.tables, again.start(NOW).persist)
-        return evolve(world, directory=again, tables=tables, left=spent(world.left, "restart"), parts=[-1, world.parts[1]])
+        return evolve(
+            world,
+            directory=again,
+            tables=tables,
+            left=spent(world.left, "restart"),
+            parts=[-1, world.parts[1]],
+        )
 
-    # ---- messages --------------------------------------------------------------------------------------------
+    # ---- messages
 
     def _deliver(self, world: World, number: int, target: str, message: Any) -> Iterator[Step]:
         if target == DIRECTORY:
@@ -215,7 +272,10 @@ class Steps:
         if isinstance(message, reports.Register):
             again = node.alive or (node.boot != message.boot and node.incarnation != message.over)
             if again or has(world, "register"):
-                yield "DoHearRegister", self._directory(world, message, spend="" if again else "register")
+                yield (
+                    "DoHearRegister",
+                    self._directory(world, message, spend="" if again else "register"),
+                )
             return
         if not node.alive or node.incarnation != message.incarnation:
             yield "DoStaleReport", self._directory(world, message)
@@ -224,11 +284,13 @@ class Steps:
                 yield "DoHearInventory", self._directory(world, message, spend="hear")
         else:
             fact = message.facts[0]
-            strange = fact.copy not in state.group_of and isinstance(fact, reports.Sealed | reports.CopyDone)
+            strange = fact.copy not in state.group_of and isinstance(
+                fact, reports.Sealed | reports.CopyDone
+            )
             if not strange or has(world, "hear"):
                 yield "DoHearFact", self._directory(world, message, spend="hear" if strange else "")
 
-    # ---- at a node -------------------------------------------------------------------------------------------
+    # ---- at a node
 
     def _at_node(self, world: World, n: int) -> Iterator[Step]:
         state = world.nodes[n - 1].state
@@ -242,14 +304,22 @@ class Steps:
                 end = requests.EndWrite(client_name(1), "again", copy.id, MANIFEST)
                 yield "EndWriteAgain", self._node(world, n, end, spend="twist")
             elif word in FETCHING and has(world, "twist"):
-                yield "JobDeadline", self._node(world, n, Tick(), lambda x, i=copy.id: job_due(x, i), "twist")
+                yield (
+                    "JobDeadline",
+                    self._node(world, n, Tick(), lambda x, i=copy.id: job_due(x, i), "twist"),
+                )
             guards = [guard for guard in state.guards.values() if guard.copy == copy.id]
             if len(guards) < self.slice.touch:
-                asked = requests.Acquire(client_name(1), f"r{copy.id}.{len(guards)}", "process:reader", copy.id)
+                asked = requests.Acquire(
+                    client_name(1), f"r{copy.id}.{len(guards)}", "process:reader", copy.id
+                )
                 yield "ReaderComes", self._node(world, n, asked)
             if guards:
                 label = "ReaderGoes" if word == "verified" else "TouchEnds"
-                yield label, self._node(world, n, requests.Let(client_name(1), "let", guards[-1].guard))
+                yield (
+                    label,
+                    self._node(world, n, requests.Let(client_name(1), "let", guards[-1].guard)),
+                )
         link = state.links[0]
         if link.registered:
             node = world.directory.state.nodes[node_name(n)]
@@ -258,14 +328,24 @@ class Steps:
                 yield "Heartbeat", self._heartbeat(world, n)
             if has(world, "tell"):
                 due = evolve(link, inventory_at=NOW)
-                yield "TellInventory", self._node(world, n, Tick(), lambda x: x.links.update({0: due}), "tell")
+                yield (
+                    "TellInventory",
+                    self._node(world, n, Tick(), lambda x: x.links.update({0: due}), "tell"),
+                )
 
     def _heartbeat(self, world: World, n: int) -> World:
-        """The node beats and the directory hears it at once: late heartbeats say nothing that a present one does not."""
+        """The node beats and the directory hears it at once: late heartbeats say nothing that a
+        present one does not.
+        """
         node = world.nodes[n - 1].copy()
         node.state.links[0] = evolve(node.state.links[0], heartbeat_at=NOW)
-        beats = [send.message for send in node.step(Tick(), NOW).send if isinstance(send.message, reports.Heartbeat)]
-        beat = evolve(beats[0], facts=())  # the model's heartbeats repeat no facts: its reports can arrive at any time
+        beats = [
+            send.message
+            for send in node.step(Tick(), NOW).send
+            if isinstance(send.message, reports.Heartbeat)
+        ]
+        # The model's heartbeats repeat no facts: its reports can arrive at any time.
+        beat = evolve(beats[0], facts=())
         return self._directory(evolve(world, nodes=swapped(world.nodes, n, node)), beat)
 
     def _writer(self, world: World, n: int, copy: CopyId, word: str, writer: Any) -> Iterator[Step]:
@@ -273,11 +353,17 @@ class Steps:
         if word == "reserved":
             yield "Write", self._node(world, n, write)
         if word == "stored":
-            yield "EndWrite", self._node(world, n, requests.EndWrite(writer, f"e{copy}", copy, MANIFEST))
+            yield (
+                "EndWrite",
+                self._node(world, n, requests.EndWrite(writer, f"e{copy}", copy, MANIFEST)),
+            )
         if word == "stored" and has(world, "twist"):
             yield "WriteAgain", self._node(world, n, write, spend="twist")
         if has(world, "twist"):
-            yield "AbortWrite", self._node(world, n, requests.AbortWrite(writer, f"a{copy}", copy), spend="twist")
+            yield (
+                "AbortWrite",
+                self._node(world, n, requests.AbortWrite(writer, f"a{copy}", copy), spend="twist"),
+            )
 
     def _completed(self, world: World, n: int, work: Work) -> Step:
         """Byte work comes to its end."""
@@ -286,7 +372,9 @@ class Steps:
         if work.kind is Kind.RELEASE:
             return "Released", self._node(world, n, events.InstanceReleased(work.job, work.copy))
         if work.kind is Kind.LOAD:
-            return "DoServed", self._node(world, n, events.BlocksLoaded(work.job, work.copy, CHECKSUMS))
+            return "DoServed", self._node(
+                world, n, events.BlocksLoaded(work.job, work.copy, CHECKSUMS)
+            )
         label = COMPLETED.get(word, "TouchEnds")
         if work.kind is Kind.STORE:
             return label, self._node(world, n, events.BlocksStored(work.job, work.copy))
@@ -301,11 +389,22 @@ class Steps:
         ready = node.step(Tick(), NOW)
         boots = (*world.boots[: n - 1], boot, *world.boots[n:])
         left = spent(world.left, "crash")
-        after = evolve(world, nodes=swapped(world.nodes, n, node), boots=boots, left=left, parts=[world.parts[0], -1])
+        after = evolve(
+            world,
+            nodes=swapped(world.nodes, n, node),
+            boots=boots,
+            left=left,
+            parts=[world.parts[0], -1],
+        )
         yield "Crash", self._sent(after, ready)
 
 
-COMPLETED = {"storing": "Stored", "verifying": "Verified", "filling": "Filled", "checking": "Checked"}
+COMPLETED = {
+    "storing": "Stored",
+    "verifying": "Verified",
+    "filling": "Filled",
+    "checking": "Checked",
+}
 TO_NODE: dict[type, str] = {
     orders.Order: "DoTakeOrder",
     orders.Registered: "DoTakeRegistered",
@@ -340,7 +439,9 @@ def passes_ask(state: NodeState, ask: orders.HeartbeatSeen) -> bool:
 def make_due(state: DirectoryState, copy: CopyId) -> None:
     """This copy's own time has come."""
     listed = state.copies[SPEC.group]
-    state.copies[SPEC.group] = tuple([evolve(one, due=NOW) if one.id == copy else one for one in listed])
+    state.copies[SPEC.group] = tuple(
+        [evolve(one, due=NOW) if one.id == copy else one for one in listed]
+    )
     settle(state, SPEC.group)
 
 

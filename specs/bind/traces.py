@@ -1,7 +1,8 @@
-"""Random runs of the embedded cluster under faults, validated by TLC in one batch; one of them spoilt on purpose.
+"""Random runs of the embedded cluster under faults, validated by TLC in one batch; one of them
+spoilt on purpose.
 
-Every kind of step must stand for an action of the model, every action must be seen in an accepted trace, and the spoilt trace
-must be refused at the event that was spoilt.
+Every kind of step must stand for an action of the model, every action must be seen in an accepted
+trace, and the spoilt trace must be refused at the event that was spoilt.
 """
 
 from __future__ import annotations
@@ -29,11 +30,27 @@ from pinfold.core.requests import EndWrite, Write
 from pinfold.embedded import DIRECTORY, EmbeddedConfig
 from pinfold.transport.inproc import Faults
 
-TRACED = Slice("traced", "what is recorded", 2, 3, 5, dict.fromkeys(BUDGETS, 1_000_000), pins=1_000, touch=1_000)
+TRACED = Slice(
+    "traced",
+    "what is recorded",
+    2,
+    3,
+    5,
+    dict.fromkeys(BUDGETS, 1_000_000),
+    pins=1_000,
+    touch=1_000,
+)
 DIRECTORY_CONFIG = DirectoryConfig(
-    grace_ms=0, backoff_ms=0, high=1000, low=1000, repair_ms=NEVER_MS, absent_limit_ms=4_000, node_lease_ms=1_500, write_ms=1_500,
+    grace_ms=0,
+    backoff_ms=0,
+    high=1000,
+    low=1000,
+    repair_ms=NEVER_MS,
+    absent_limit_ms=4_000,
+    node_lease_ms=1_500,
+    write_ms=1_500,
     move_ms=1_500,
-)  # fmt: skip
+)
 STORM = Faults(loss=0.1, duplicate=0.1, reorder=0.2, reorder_ms=300, delay_ms=(0, 20))
 BETWEEN_NODES = Faults(loss=0.15, delay_ms=(0, 400))
 
@@ -42,9 +59,14 @@ def record(seed: int, events_max: int) -> Trace:
     """One random run."""
     chance = random.Random(seed)
     config = EmbeddedConfig(
-        nodes=("n1", "n2"), tiers=((Tier.DRAM, 64),), directory=DIRECTORY_CONFIG, seed=seed, heartbeat_ms=300,
-        inventory_ms=900, checks=False,
-    )  # fmt: skip
+        nodes=("n1", "n2"),
+        tiers=((Tier.DRAM, 64),),
+        directory=DIRECTORY_CONFIG,
+        seed=seed,
+        heartbeat_ms=300,
+        inventory_ms=900,
+        checks=False,
+    )
     cluster = RecordedCluster(config, TRACED, seed)
     clients = [f"client/s{s}" for s in range(1, TRACED.sessions + 1)]
     for client in clients:
@@ -70,9 +92,19 @@ def record(seed: int, events_max: int) -> Trace:
 
 
 KINDS = (
-    *("put",) * 6, "create", *("get",) * 6, *("move",) * 6, *("cancel",) * 2, *("replicate",) * 3, *("drop",) * 2,
-    *("evict",) * 2, *("wait",) * 2, *("ref",) * 2, *("pin",) * 2, *("release",) * 4,
-)  # fmt: skip
+    *("put",) * 6,
+    "create",
+    *("get",) * 6,
+    *("move",) * 6,
+    *("cancel",) * 2,
+    *("replicate",) * 3,
+    *("drop",) * 2,
+    *("evict",) * 2,
+    *("wait",) * 2,
+    *("ref",) * 2,
+    *("pin",) * 2,
+    *("release",) * 4,
+)
 """What clients ask for, by weight."""
 
 
@@ -122,8 +154,10 @@ class Run:
         self.cluster.wire.heal(f"node/{name}", DIRECTORY)
 
     def _late_registration(self, name: str) -> None:
-        """A second copy of an earlier `Register` arrives after the lease has ended, and the node does not hear the answer: the
-        directory has a registration that its own node has not heard of."""
+        """A second copy of an earlier `Register` arrives after the lease has ended, and the node
+        does not hear the answer: the directory has a registration that its own node has not heard
+        of.
+        """
         cluster = self.cluster
         wire, config = cluster.wire, cluster.node(name).config
         if not cluster.was_registered(name):
@@ -132,24 +166,38 @@ class Run:
         cluster.advance(2_500)
         state = cluster.node(name).state
         boot = f"{name}-{cluster.boots[name]}"
-        cluster.deliver(Register(config.name, boot, config.address, config.capacity, fills(state), config.stores))
+        cluster.deliver(
+            Register(
+                config.name, boot, config.address, config.capacity, fills(state), config.stores
+            )
+        )
         wire.heal(config.address, DIRECTORY)
 
     def _late_end(self, name: str) -> None:
-        """An `EndWrite` arrives for a copy that is there already, and the node says that it is sealed: best for one that was
-        fetched, of which it has said that in other words."""
+        """An `EndWrite` arrives for a copy that is there already, and the node says that it is
+        sealed: best for one that was fetched, of which it has said that in other words.
+        """
         state = self.cluster.node(name).state
-        there = sorted((copy.writer != "", copy.id) for copy in state.copies.values() if phase(state, copy) == "verified")
+        there = sorted(
+            (copy.writer != "", copy.id)
+            for copy in state.copies.values()
+            if phase(state, copy) == "verified"
+        )
         if there:
             end = EndWrite(client_name(1), "again", there[0][1], MANIFEST)
             self.cluster.deliver(end, f"node/{name}")
 
     def _write_twice(self, name: str) -> None:
-        """A streaming writer repeats a block. A put cannot show this, because its last block also ends the write."""
+        """A streaming writer repeats a block.
+
+        A put cannot show this, because its last block also ends the write.
+        """
         state = self.cluster.node(name).state
         for copy in [copy for copy in state.copies.values() if phase(state, copy) == "reserved"]:
             for token in ("first", "second"):
-                self.cluster.deliver(Write(copy.writer, token, copy.id, (0,), CHECKSUMS), f"node/{name}")
+                self.cluster.deliver(
+                    Write(copy.writer, token, copy.id, (0,), CHECKSUMS), f"node/{name}"
+                )
                 self.cluster.advance(50)
 
     def _op(self) -> Any:
@@ -188,7 +236,7 @@ class Run:
         return Do(commands.Unpin(hold.id) if hold.kind is HoldKind.PIN else commands.Unref(hold.id))
 
 
-# ---- as a module of TLA+ -------------------------------------------------------------------------------------
+# ---- as a module of TLA+
 
 
 def written(value: Any) -> str:
@@ -205,8 +253,15 @@ def written(value: Any) -> str:
 
 
 def module_of(traces: list[list[Event]]) -> str:
-    rows = ["<<" + ",\n".join(written((e.name, e.arguments, e.observed or ())) for e in events) + ">>" for events in traces]
-    return "---- MODULE pinfold_traces ----\nEXTENDS Naturals\nTraces == <<\n" + ",\n".join(rows) + "\n>>\n====\n"
+    rows = [
+        "<<" + ",\n".join(written((e.name, e.arguments, e.observed or ())) for e in events) + ">>"
+        for events in traces
+    ]
+    return (
+        "---- MODULE pinfold_traces ----\nEXTENDS Naturals\nTraces == <<\n"
+        + ",\n".join(rows)
+        + "\n>>\n====\n"
+    )
 
 
 SETTINGS = TRACED.settings("INVARIANT Safe").replace("SPECIFICATION Spec", "SPECIFICATION TSpec")
@@ -215,7 +270,9 @@ SETTINGS = TRACED.settings("INVARIANT Safe").replace("SPECIFICATION Spec", "SPEC
 def judge(traces: list[list[Event]], folder: Path) -> tuple[set[int], tlc.Verdict]:
     """Which traces (from 0) are behaviours of the model."""
     root = TRACED.module().replace("EXTENDS pinfold", "EXTENDS pinfold_trace")
-    tlc.lay_out(folder, traced__tla=root, traced__cfg=SETTINGS, pinfold_traces__tla=module_of(traces))
+    tlc.lay_out(
+        folder, traced__tla=root, traced__cfg=SETTINGS, pinfold_traces__tla=module_of(traces)
+    )
     verdict = tlc.run(folder, "traced")
     accepted = {int(number) - 1 for number in re.findall(r'<<"ACCEPTED", (\d+)>>', verdict.text)}
     return accepted, verdict
@@ -236,12 +293,18 @@ class Judged:
 
 
 def spoil(events: list[Event]) -> tuple[list[Event], int]:
-    """The trace with one observation wrong, somewhere in its second half: which event that is, from 1."""
+    """The trace with one observation wrong, somewhere in its second half: which event that is, from
+    1.
+    """
     for at in range(len(events) // 2, len(events)):
         event = events[at]
         if event.observed is not None and isinstance(event.observed[0], str):
             seen = (*event.observed[:2], event.observed[2] + 1, *event.observed[3:])
-            return [*events[:at], Event(event.name, event.arguments, seen), *events[at + 1 :]], at + 1
+            return [
+                *events[:at],
+                Event(event.name, event.arguments, seen),
+                *events[at + 1 :],
+            ], at + 1
     raise ValueError("no step of the directory in the second half of the trace")
 
 
@@ -267,12 +330,17 @@ def validate(count: int, events_max: int, folder: Path, seed: int = 1) -> Judged
     _, alone = judge([spoilt], folder)
     result.refused_at = alone.depth
     if result.refused_at != result.spoilt_at:
-        result.differences.append(f"the trace was spoilt at event {result.spoilt_at} and refused at {result.refused_at}")
+        result.differences.append(
+            f"the trace was spoilt at event {result.spoilt_at} and refused at {result.refused_at}"
+        )
     for at in [at for at in range(len(batch)) if at not in accepted][:3]:
         _, alone = judge([batch[at]], folder)
-        told = "\n".join(f"  {n}: {e.name}{e.arguments} {e.observed}" for n, e in enumerate(batch[at][: alone.depth], 1))
-        result.differences.append(f"a recorded trace is no behaviour of the model, at event {alone.depth}:\n{told}")
+        told = "\n".join(
+            f"  {n}: {e.name}{e.arguments} {e.observed}"
+            for n, e in enumerate(batch[at][: alone.depth], 1)
+        )
+        result.differences.append(
+            f"a recorded trace is no behaviour of the model, at event {alone.depth}:\n{told}"
+        )
     result.seconds = time.monotonic() - begun
     return result
-
-

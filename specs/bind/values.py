@@ -1,7 +1,9 @@
-"""TLA+ values as Python values, and numbers for those that were met: how a state of TLC's and one of the machines' compare.
+"""TLA+ values as Python values, and numbers for those that were met: how a state of TLC's and one
+of the machines' compare.
 
-A record is a sorted tuple of its fields, a function over 1..n or a sequence is a tuple, a set is a frozenset, a model value is
-its name, `None` is `None`. Equal values have equal numbers (`Pool`), whichever side they came from.
+A record is a sorted tuple of its fields, a function over 1..n or a sequence is a tuple, a set is a
+frozenset, a model value is its name, `None` is `None`. Equal values have equal numbers (`Pool`),
+whichever side they came from.
 """
 
 from __future__ import annotations
@@ -83,7 +85,9 @@ class States:
         self._texts: dict[str, int] = {}
         self._sets: dict[str, frozenset[int]] = {}
 
-    def of_text(self, dir_: str, node: str, msgs: str, left: str) -> tuple[int, int, frozenset[int], int]:
+    def of_text(
+        self, dir_: str, node: str, msgs: str, left: str
+    ) -> tuple[int, int, frozenset[int], int]:
         """A state from the texts of its four variables."""
         return self._part(dir_), self._part(node), self._messages(msgs), self._part(left)
 

@@ -1,13 +1,17 @@
-"""A world of the real machines (`Directory`, `Node`), and its published projection to a state of the model.
+"""A world of the real machines (`Directory`, `Node`), and its published projection to a state of
+the model.
 
 The projection (specs/tla.md has it in words):
 
-    copy 1, 2, ...          the copies in the order of their reservation; the machines' ids are revisions
+    copy 1, 2, ...          the copies in the order of their reservation; the machines' ids are
+                            revisions
     epoch                   how many different epochs the group's durable record has gone through
     registration 1, 2, ...  per node, the incarnations in the order in which they were given
     pins, refs              counts of live holds per session
-    a node's copy           condition, job and running byte work, as one word; guards and loads, as `touch` and `serve`
-    messages                reports are taken apart into facts; what the model does not know is not kept (`translate`)
+    a node's copy           condition, job and running byte work, as one word; guards and loads, as
+                            `touch` and `serve`
+    messages                reports are taken apart into facts; what the model does not know is not
+                            kept (`translate`)
 """
 
 from __future__ import annotations
@@ -25,14 +29,26 @@ from pinfold.core.directory.state import DirectoryConfig
 from pinfold.core.effects import Ready
 from pinfold.core.events import Tick
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import NO_COPY, CopyId, Key, Layout, NodeName, Peer, Tier, group_id, manifest_hash
+from pinfold.core.ids import (
+    NO_COPY,
+    CopyId,
+    Key,
+    Layout,
+    NodeName,
+    Peer,
+    Tier,
+    group_id,
+    manifest_hash,
+)
 from pinfold.core.node import Node
 from pinfold.core.node.state import Copy as NodeCopy
 from pinfold.core.node.state import Kind, NodeConfig, NodeState, TierRoom
 from pinfold.core.reports import Condition
 
 NOW: Final = 1
-"""The one instant of a world. What is due when is left out: the steps make something due, and then give a Tick."""
+"""The one instant of a world. What is due when is left out: the steps make something due, and then
+give a Tick.
+"""
 
 DIRECTORY: Final = Peer("directory/0")
 LAYOUT: Final = Layout()
@@ -42,13 +58,34 @@ CHECKSUMS: Final = (7,)
 MANIFEST: Final = manifest_hash(SPEC.checksum, SPEC.sizes, CHECKSUMS)
 NEVER_MS: Final = 10**9
 CONFIG: Final = DirectoryConfig(
-    grace_ms=0, backoff_ms=0, high=1000, low=1000, repair_ms=NEVER_MS, absent_limit_ms=NEVER_MS, check_all_every=1
+    grace_ms=0,
+    backoff_ms=0,
+    high=1000,
+    low=1000,
+    repair_ms=NEVER_MS,
+    absent_limit_ms=NEVER_MS,
+    check_all_every=1,
 )
 GONE: Final = record(role="GONE", node=None, absent=False)
 NOTHING: Final = record(ph="none", touch=0, serve=frozenset(), bad=False)
-CONDITIONS: Final = {Condition.RESERVED: "reserved", Condition.VERIFIED: "verified", Condition.FREEING: "freeing"}
-DURABLE: Final = {reports.Sealed: "sealed", reports.CopyDone: "done", reports.CopyFailed: "failed", reports.Freed: "freed"}
-NOTICES: Final = (orders.Registered, orders.NameTaken, orders.RegisterAgain, orders.FencedOff, orders.HeartbeatSeen)
+CONDITIONS: Final = {
+    Condition.RESERVED: "reserved",
+    Condition.VERIFIED: "verified",
+    Condition.FREEING: "freeing",
+}
+DURABLE: Final = {
+    reports.Sealed: "sealed",
+    reports.CopyDone: "done",
+    reports.CopyFailed: "failed",
+    reports.Freed: "freed",
+}
+NOTICES: Final = (
+    orders.Registered,
+    orders.NameTaken,
+    orders.RegisterAgain,
+    orders.FencedOff,
+    orders.HeartbeatSeen,
+)
 OPS: Final = {orders.Reserve: "reserve", orders.Fetch: "fetch", orders.Free: "free"}
 
 View = tuple[int, int, frozenset[int], int]
@@ -63,13 +100,22 @@ def client_name(s: int) -> Peer:
 
 
 def node_config(n: int) -> NodeConfig:
-    return NodeConfig(node_name(n), Peer(f"node/n{n}"), (DIRECTORY,), (TierRoom(Tier.DRAM, 64, high_percent=100),), group_slots=1)
+    return NodeConfig(
+        node_name(n),
+        Peer(f"node/n{n}"),
+        (DIRECTORY,),
+        (TierRoom(Tier.DRAM, 64, high_percent=100),),
+        group_slots=1,
+    )
 
 
 @define
 class World:
-    """Treated as frozen. `msgs`: what was ever sent, by its number in the pool: `(target, message)`. The rest is memory of what
-    the machines' own numbers mean in the model."""
+    """Treated as frozen.
+
+    `msgs`: what was ever sent, by its number in the pool: `(target, message)`. The rest is memory
+    of what the machines' own numbers mean in the model.
+    """
 
     directory: Directory
     nodes: tuple[Node, ...]
@@ -99,7 +145,7 @@ class Projection:
         self.states = states
         self.copies = range(1, one.copies + 1)
 
-    # ---- the whole -------------------------------------------------------------------------------------------
+    # ---- the whole
 
     def view(self, world: World) -> View:
         put, parts = self.states.parts.put, world.parts
@@ -107,7 +153,12 @@ class Projection:
             parts[0] = put(self._directory(world))
         if parts[1] < 0:
             parts[1] = put(tuple([self._node(world, n) for n in range(1, self.slice.nodes + 1)]))
-        return parts[0], parts[1], frozenset(world.msgs), put(record(**dict(zip(BUDGETS, world.left, strict=True))))
+        return (
+            parts[0],
+            parts[1],
+            frozenset(world.msgs),
+            put(record(**dict(zip(BUDGETS, world.left, strict=True)))),
+        )
 
     def _directory(self, world: World) -> Any:
         state = world.directory.state
@@ -131,15 +182,21 @@ class Projection:
             epoch=len(world.epochs),
             leaving=group is not None and group.leaving,
             target=0 if group is None else self.ordinal(world, group.target),
-            writer=world.sessions.index(group.writer) + 1 if writing and group is not None else None,
-            created=0 if group is None else [c.revision for c in world.born].index(group.created) + 1,
+            writer=world.sessions.index(group.writer) + 1
+            if writing and group is not None
+            else None,
+            created=0
+            if group is None
+            else [c.revision for c in world.born].index(group.created) + 1,
             born=len(world.born),
             list=tuple([self._copy(listed[i]) if i in listed else GONE for i in ids]),
             pins=tuple([tuple([pins.get((s, i), 0) for i in ids]) for s in world.sessions]),
             refs=tuple([refs.get(s, 0) for s in world.sessions]),
             open=tuple([s in state.sessions for s in world.sessions]),
             alive=tuple([node.alive for node in nodes]),
-            inc=tuple([world.incarnations[n].index(node.incarnation) + 1 for n, node in enumerate(nodes)]),
+            inc=tuple(
+                [world.incarnations[n].index(node.incarnation) + 1 for n, node in enumerate(nodes)]
+            ),
             boot=tuple([int(node.boot.rpartition("-")[2]) for node in nodes]),
             ready=tuple([name in state.links and state.links[name].ready for name in names]),
             num=tuple([state.numbers.get(node.name, 0) if node.alive else 0 for node in nodes]),
@@ -153,13 +210,16 @@ class Projection:
     def ordinal(self, world: World, copy: CopyId) -> int:
         return 0 if copy == NO_COPY else world.born.index(copy) + 1
 
-    # ---- a node ----------------------------------------------------------------------------------------------
+    # ---- a node
 
     def _node(self, world: World, n: int) -> Any:
         state = world.nodes[n - 1].state
         link = state.links[0]
         known = world.incarnations[n - 1]
-        held = [state.copies.get(world.born[c - 1]) if c <= len(world.born) else None for c in self.copies]
+        held = [
+            state.copies.get(world.born[c - 1]) if c <= len(world.born) else None
+            for c in self.copies
+        ]
         return record(
             boot=world.boots[n - 1],
             inc=known.index(link.incarnation) + 1 if link.incarnation else 0,
@@ -168,21 +228,32 @@ class Projection:
             reg=link.registered,
             over=known.index(link.over) + 1 if link.over else 0,
             fenced=state.fenced,
-            has=tuple([NOTHING if copy is None else self._held(world, state, copy) for copy in held]),
+            has=tuple(
+                [NOTHING if copy is None else self._held(world, state, copy) for copy in held]
+            ),
         )
 
     def _held(self, world: World, state: NodeState, copy: NodeCopy) -> Any:
         tokens = dict(world.tokens)
-        loads = [w for w in state.works.values() if w.kind is Kind.LOAD and w.copy == copy.id and w.token in tokens]
+        loads = [
+            w
+            for w in state.works.values()
+            if w.kind is Kind.LOAD and w.copy == copy.id and w.token in tokens
+        ]
         serve = frozenset([tokens[work.token] for work in loads])
-        touch = sum([state.touched.get((copy.id, place.instance.tier), 0) for place in copy.places]) - len(loads)
+        touch = sum(
+            [state.touched.get((copy.id, place.instance.tier), 0) for place in copy.places]
+        ) - len(loads)
         return record(ph=phase(state, copy), touch=touch, serve=serve, bad=bool(copy.failed))
 
-    # ---- messages --------------------------------------------------------------------------------------------
+    # ---- messages
 
     def translate(self, world: World, ready: Ready) -> dict[int, tuple[str, Any]]:
-        """What a step has sent, as messages of the model. What the model has no word for is left out: answers to clients,
-        `PeerGone`, and a `HeartbeatSeen` that asks for nothing."""
+        """What a step has sent, as messages of the model.
+
+        What the model has no word for is left out: answers to clients, `PeerGone`, and a
+        `HeartbeatSeen` that asks for nothing.
+        """
         found: dict[int, tuple[str, Any]] = {}
         for one in (*ready.send, *ready.reply):
             for target, message in taken_apart(one.target, one.message):
@@ -201,9 +272,15 @@ class Projection:
             c = dict(world.tokens)[message.token]
             return record(k="read", n=n, src=self.ordinal(world, message.copy), c=c)
         if n and isinstance(message, requests.Blocks | requests.NodeRefused):
-            if isinstance(message, requests.NodeRefused) and message.refusal.reason == "NotVerified":
+            if (
+                isinstance(message, requests.NodeRefused)
+                and message.refusal.reason == "NotVerified"
+            ):
                 return None
-            return record(k="blocks" if isinstance(message, requests.Blocks) else "refused", c=dict(world.tokens)[message.token])
+            return record(
+                k="blocks" if isinstance(message, requests.Blocks) else "refused",
+                c=dict(world.tokens)[message.token],
+            )
         if isinstance(message, reports.Register):
             n = int(message.node[1:])
             over = self._inc(world, n, message.over) if message.over else 0
@@ -211,9 +288,12 @@ class Projection:
         if isinstance(message, reports.Report):
             fact = message.facts[0]
             return record(
-                k="fact", n=int(message.node[1:]), inc=self._inc(world, int(message.node[1:]), message.incarnation),
-                f=DURABLE[type(fact)], c=self.ordinal(world, fact.copy),
-            )  # fmt: skip
+                k="fact",
+                n=int(message.node[1:]),
+                inc=self._inc(world, int(message.node[1:]), message.incarnation),
+                f=DURABLE[type(fact)],
+                c=self.ordinal(world, fact.copy),
+            )
         if isinstance(message, reports.Inventory):
             return self._inventory(world, message)
         return None
@@ -226,34 +306,59 @@ class Projection:
         src = self.ordinal(world, body.source_copy) if isinstance(body, orders.Fetch) else 0
         at = int(body.source[1:]) if isinstance(body, orders.Fetch) else None
         return record(
-            k="order", n=n, term=order.term, inc=self._inc(world, n, order.incarnation), num=order.number,
-            op=OPS[type(body)], c=self.ordinal(world, body.copy), src=src, at=at,
-        )  # fmt: skip
+            k="order",
+            n=n,
+            term=order.term,
+            inc=self._inc(world, n, order.incarnation),
+            num=order.number,
+            op=OPS[type(body)],
+            c=self.ordinal(world, body.copy),
+            src=src,
+            at=at,
+        )
 
     def _notice(self, world: World, n: int, notice: Any) -> Any:
         inc = self._inc(world, n, notice.incarnation)
         if isinstance(notice, orders.Registered):
-            return record(k="registered", n=n, term=notice.term, boot=int(notice.boot.rpartition("-")[2]), inc=inc)
+            return record(
+                k="registered",
+                n=n,
+                term=notice.term,
+                boot=int(notice.boot.rpartition("-")[2]),
+                inc=inc,
+            )
         if isinstance(notice, orders.NameTaken):
-            return record(k="taken", n=n, term=notice.term, boot=int(notice.boot.rpartition("-")[2]), inc=inc)
+            return record(
+                k="taken", n=n, term=notice.term, boot=int(notice.boot.rpartition("-")[2]), inc=inc
+            )
         if isinstance(notice, orders.RegisterAgain):
             return record(k="again", n=n, term=notice.term, inc=inc)
         if isinstance(notice, orders.FencedOff):
-            return record(k="fenced", n=n, term=notice.term, inc=inc, boot=int(notice.boot.rpartition("-")[2]))
+            return record(
+                k="fenced", n=n, term=notice.term, inc=inc, boot=int(notice.boot.rpartition("-")[2])
+            )
         return record(k="ask", n=n, term=notice.term, inc=inc) if notice.inventory else None
 
     def _inventory(self, world: World, message: reports.Inventory) -> Any:
         n = int(message.node[1:])
         there = {entry.copy: CONDITIONS[entry.condition] for entry in message.entries}
-        has = [there.get(world.born[c - 1], "none") if c <= len(world.born) else "none" for c in self.copies]
+        has = [
+            there.get(world.born[c - 1], "none") if c <= len(world.born) else "none"
+            for c in self.copies
+        ]
         inc = self._inc(world, n, message.incarnation)
-        return record(k="inventory", n=n, inc=inc, term=message.term, num=message.number, has=tuple(has))
+        return record(
+            k="inventory", n=n, inc=inc, term=message.term, num=message.number, has=tuple(has)
+        )
 
 
 def taken_apart(target: str, message: Any) -> list[tuple[str, Any]]:
     """A report of several facts as several reports of one: finer than any wire delivers it."""
     if isinstance(message, reports.Report):
-        return [(target, reports.Report(message.node, message.incarnation, (fact,))) for fact in message.facts]
+        return [
+            (target, reports.Report(message.node, message.incarnation, (fact,)))
+            for fact in message.facts
+        ]
     return [(target, message)]
 
 
@@ -275,11 +380,14 @@ def phase(state: NodeState, copy: NodeCopy) -> str:
     return "stored" if copy.stored else "reserved"
 
 
-# ---- the beginning -------------------------------------------------------------------------------------------
+# ---- the beginning
 
 
 def first(one: Slice) -> World:
-    """Every node is registered and has told its first inventory; every session is open. Nothing is under way."""
+    """Every node is registered and has told its first inventory; every session is open.
+
+    Nothing is under way.
+    """
     directory = Directory(CONFIG, Directory.blank("spec"))
     kept = [directory.start(NOW)]
     nodes, incarnations, sessions = [], [], []
@@ -295,13 +403,22 @@ def first(one: Slice) -> World:
     for ready in kept if one.budget.get("restart") else ():
         tables = written(tables, ready.persist)
     return World(
-        directory, tuple(nodes), {}, one.left(), tuple(sessions), incarnations=tuple(incarnations), boots=(1,) * one.nodes,
+        directory,
+        tuple(nodes),
+        {},
+        one.left(),
+        tuple(sessions),
+        incarnations=tuple(incarnations),
+        boots=(1,) * one.nodes,
         tables=tables,
-    )  # fmt: skip
+    )
 
 
 def talk(directory: Directory, node: Node, event: Any) -> list[Ready]:
-    """Give a node an event, and carry what the two say to each other until they are silent. Returns the directory's steps."""
+    """Give a node an event, and carry what the two say to each other until they are silent.
+
+    Returns the directory's steps.
+    """
     steps = []
     waiting = list(node.step(event, NOW).send)
     while waiting:
@@ -314,7 +431,9 @@ def talk(directory: Directory, node: Node, event: Any) -> list[Ready]:
     return steps
 
 
-def written(tables: dict[str, dict[Any, Any]], writes: tuple[effects.Write, ...]) -> dict[str, dict[Any, Any]]:
+def written(
+    tables: dict[str, dict[Any, Any]], writes: tuple[effects.Write, ...]
+) -> dict[str, dict[Any, Any]]:
     """The tables after one commit; those before are left alone."""
     after = dict(tables)
     for table in {table: None for table, _, _ in writes}:
@@ -328,9 +447,14 @@ def written(tables: dict[str, dict[Any, Any]], writes: tuple[effects.Write, ...]
 
 
 def learnt(world: World, ready: Ready) -> World:
-    """What a step of the directory says about its own numbers. The epochs are those that it has made durable, one by one."""
+    """What a step of the directory says about its own numbers.
+
+    The epochs are those that it has made durable, one by one.
+    """
     state = world.directory.state
-    born = sorted([copy.id for copy in state.copies.get(SPEC.group, ()) if copy.id not in world.born])
+    born = sorted(
+        [copy.id for copy in state.copies.get(SPEC.group, ()) if copy.id not in world.born]
+    )
     epochs = list(world.epochs)
     for table, _, row in ready.persist:
         if table == effects.GROUPS and row is not None:

@@ -1,4 +1,6 @@
-"""Copies that are written to the SSD tier together share a file and a sync, and stay independent."""
+"""Copies that are written to the SSD tier together share a file and a sync, and stay
+independent.
+"""
 
 import errno
 import os
@@ -9,23 +11,29 @@ import pytest
 
 from pinfold import Key, Layout, Tier
 from pinfold.backends.tier import TierCorrupt, TierIo
-from pinfold.backends.tiers.bytework import ThreadedByteWork, TierSet
+from pinfold.backends.tiers.executor import ThreadedByteWork, TierSet
 from pinfold.backends.tiers.memory_tier import MemoryTier
 from pinfold.backends.tiers.ssd import SsdTier
 from pinfold.client.calls import put
 from pinfold.core.effects import CloneInstance, Instance, ListStore, LoadBlocks, ReleaseInstance
 from pinfold.core.events import BlocksLoaded, InstanceCloned, InstanceReleased, WorkFailed
 from pinfold.core.ids import CopyId, manifest_hash
-from tests.wiring import run
+from tests.support.zmq_harness import run
 
-PUTS = [put(Key("t", "m", "r", Layout(), str(at), 2), [os.urandom(200_000 + at), os.urandom(7)]).op for at in range(8)]
+PUTS = [
+    put(Key("t", "m", "r", Layout(), str(at), 2), [os.urandom(200_000 + at), os.urandom(7)]).op
+    for at in range(8)
+]
 CLONES = [
     CloneInstance(
-        job=at, source=Instance(CopyId(0, 1, at), Tier.DRAM), target=Instance(CopyId(0, 1, at), Tier.SSD), spec=op.spec,
+        job=at,
+        source=Instance(CopyId(0, 1, at), Tier.DRAM),
+        target=Instance(CopyId(0, 1, at), Tier.SSD),
+        spec=op.spec,
         manifest=manifest_hash(op.spec.checksum, op.spec.sizes, op.checksums),
     )
     for at, op in enumerate(PUTS)
-]  # fmt: skip
+]
 
 
 @pytest.fixture
@@ -59,7 +67,11 @@ def fail(*_):
 
 def test_a_run_syncs_its_bytes_once_before_any_name_appears(tiers, tmp_path, monkeypatch):
     crashes = []
-    monkeypatch.setattr(os, "fsync", lambda _: crashes.append(shutil.copytree(tmp_path / "ssd", tmp_path / str(len(crashes)))))
+    monkeypatch.setattr(
+        os,
+        "fsync",
+        lambda _: crashes.append(shutil.copytree(tmp_path / "ssd", tmp_path / str(len(crashes)))),
+    )
     assert {type(done) for done in tiers.run_together(CLONES)} == {InstanceCloned}
     assert list(map(reopened, crashes)) == [[], list(range(8))]
 
@@ -111,7 +123,11 @@ def test_queued_releases_complete_together(tiers, ssd, monkeypatch):
     tiers.run_together(CLONES)
     go, pending, release = threading.Event(), [], ssd.release
     work = ThreadedByteWork(tiers.tiers, workers=1)
-    monkeypatch.setattr(ssd, "release", lambda instance: (pending.append(work.pending), go.wait(), release(instance)))
+    monkeypatch.setattr(
+        ssd,
+        "release",
+        lambda instance: (pending.append(work.pending), go.wait(), release(instance)),
+    )
     try:
         for clone in CLONES:
             work.submit(ReleaseInstance(clone.job, clone.target))

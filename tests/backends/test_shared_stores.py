@@ -1,4 +1,7 @@
-"""Paging, scrubbing, compression and fencing of shared stores. `test_tier_bucket.py` repeats the checks on a real S3 server."""
+"""Paging, scrubbing, compression and fencing of shared stores.
+
+`test_tier_bucket.py` repeats the checks on a real S3 server.
+"""
 
 import os
 from itertools import count
@@ -16,7 +19,7 @@ from pinfold.backends.checksums import checksums
 from pinfold.backends.tier import TierCorrupt, TierIo, TierLost
 from pinfold.backends.tiers import objects, shared
 from pinfold.backends.tiers.bucket import BucketStore
-from pinfold.backends.tiers.bytework import ThreadedByteWork
+from pinfold.backends.tiers.executor import ThreadedByteWork
 from pinfold.backends.tiers.filetier import published_name
 from pinfold.backends.tiers.remote import RemoteDirectoryStore
 from pinfold.backends.tiers.tierset import TierSet
@@ -26,7 +29,7 @@ from pinfold.core.ids import manifest_hash
 from pinfold.settings.sources import ConfigError, load
 from pinfold.testing.samples import make_sample
 from pinfold.testing.tiers import FileTierConformance, TierConformance, expect
-from tests.running import until
+from tests.support.processes import until
 
 
 def listed(store, page=1, **fields):
@@ -42,14 +45,25 @@ class SharedStoreChecks:
         for sample in samples:
             self.put(store, sample)
         first, second, again, last = [listed(store, page) for page in (1, 2, 2, 3)]
-        assert [(one.page, one.more, len(one.objects)) for one in (first, second, last)] == [(1, 1, 2), (2, 1, 2), (3, 0, 1)]
+        assert [(one.page, one.more, len(one.objects)) for one in (first, second, last)] == [
+            (1, 1, 2),
+            (2, 1, 2),
+            (3, 0, 1),
+        ]
         assert again == second
-        assert sorted(first.objects + second.objects + last.objects) == [sample.copy for sample in samples]
-        assert set(listed(store, 3, sought=first.objects).objects) == {*first.objects, *last.objects}
+        assert sorted(first.objects + second.objects + last.objects) == [
+            sample.copy for sample in samples
+        ]
+        assert set(listed(store, 3, sought=first.objects).objects) == {
+            *first.objects,
+            *last.objects,
+        }
         assert listed(self.fresh(), 3).page == listed(store, 9).page == 1
         assert len(listed(store, 0).objects) == 5, "an older directory expects all objects"
 
-    def test_scrubbing_reads_each_object_once_per_interval_and_deletes_corrupt_ones(self, monkeypatch):
+    def test_scrubbing_reads_each_object_once_per_interval_and_deletes_corrupt_ones(
+        self, monkeypatch
+    ):
         monkeypatch.setattr(shared, "time", count().__next__)
         monkeypatch.setattr(shared, "SCRUB_S", 300)
         store, good, bad, reads, warnings = self.fresh(), self.sample(1), self.sample(2), [], []
@@ -76,7 +90,12 @@ class SharedStoreChecks:
         data = (bytes(100_000), os.urandom(3_000), b"", b"kv" * 50_000)
         one = self.sample(1, tuple(map(len, data)))
         sums = checksums(one.spec.checksum, data)
-        one = evolve(one, data=data, checksums=sums, manifest=manifest_hash(one.spec.checksum, one.spec.sizes, sums))
+        one = evolve(
+            one,
+            data=data,
+            checksums=sums,
+            manifest=manifest_hash(one.spec.checksum, one.spec.sizes, sums),
+        )
         self.write(store := self.fresh(), one, (1, 3, 2, 0))
         store.verify(one.instance, one.spec, one.manifest)
         raw = self.read_raw(name := published_name(one.copy))
@@ -103,7 +122,9 @@ class TestCompressedFolder(SharedStoreChecks, FileTierConformance):
 
 
 @pytest.mark.parametrize("stalls_before", range(5))
-def test_a_bucket_never_deletes_an_adopted_object_wherever_the_deletion_stalls(stalls_before, monkeypatch):
+def test_a_bucket_never_deletes_an_adopted_object_wherever_the_deletion_stalls(
+    stalls_before, monkeypatch
+):
     memory, requests, adopted = MemoryStore(), count(), []
     monkeypatch.setattr(objects, "S3Store", lambda *_, **__: memory)
     steward, late, other = (BucketStore("s3://bucket") for _ in range(3))
@@ -145,12 +166,21 @@ def test_a_backlog_of_deletions_does_not_block_the_store(tmp_path):
 
 
 def test_a_bucket_url_survives_a_configuration_file(tmp_path):
-    (file := tmp_path / "pinfold.toml").write_text(load({"stores": "cold= S3://bucket/a/B/ , 2TB, ZSTD"}).toml())
+    (file := tmp_path / "pinfold.toml").write_text(
+        load({"stores": "cold= S3://bucket/a/B/ , 2TB, ZSTD"}).toml()
+    )
     store = load(file=file).settings.stores["cold"]
-    assert (store.path, store.capacity_bytes, store.compression) == ("s3://bucket/a/B", 2 * 10**12, "zstd")
+    assert (store.path, store.capacity_bytes, store.compression) == (
+        "s3://bucket/a/B",
+        2 * 10**12,
+        "zstd",
+    )
 
 
-@pytest.mark.parametrize("url", ["s3://", "s3:/bucket", "gs://bucket", "s3://bucket/../a", "s3://bucket/a?b", "s3://host:9/a"])
+@pytest.mark.parametrize(
+    "url",
+    ["s3://", "s3:/bucket", "gs://bucket", "s3://bucket/../a", "s3://bucket/a?b", "s3://host:9/a"],
+)
 def test_a_malformed_url_is_not_taken_for_a_folder(url):
     with pytest.raises(ConfigError, match="s3://BUCKET/PREFIX"):
         load({"stores": f"cold={url}"})

@@ -1,4 +1,6 @@
-"""Memory that a node shares: whoever reads it by himself gets the bytes of one instance, whole, or nothing."""
+"""Memory that a node shares: whoever reads it by himself gets the bytes of one instance, whole, or
+nothing.
+"""
 
 import mmap
 import os
@@ -17,7 +19,7 @@ from attrs import evolve
 from pinfold.backends.tiers import slab as slab_module
 from pinfold.backends.tiers.dram import DramTier
 from pinfold.backends.tiers.slab import Slab
-from pinfold.client import nearby
+from pinfold.client import shared_memory
 from pinfold.core.client.calls import GetGroup, GotGroup
 from pinfold.core.effects import Instance
 from pinfold.core.ids import SLOT_BYTES, Peer, Tier
@@ -45,7 +47,13 @@ def mapped(tier: DramTier) -> Slab:
 
 def read(slab: Slab, wanted: Sample) -> GotGroup | None:
     entry = slab.find(wanted.spec.group)
-    return None if entry is None else nearby._taken(slab, NODE, entry, GetGroup(wanted.spec.group), partial(nearby._copied, None))
+    return (
+        None
+        if entry is None
+        else shared_memory._taken(
+            slab, NODE, entry, GetGroup(wanted.spec.group), partial(shared_memory._copied, None)
+        )
+    )
 
 
 def test_what_is_sealed_is_found_until_it_is_released(tier: DramTier) -> None:
@@ -57,7 +65,12 @@ def test_what_is_sealed_is_found_until_it_is_released(tier: DramTier) -> None:
     got = read(slab, one)
     assert got is not None
     assert (got.data, got.checksums, got.blocks) == (one.data, one.checksums, (0, 1))
-    assert (got.route.node, got.route.copy, got.route.manifest, got.route.size_bytes) == ("n1", one.copy, one.manifest, 80)
+    assert (got.route.node, got.route.copy, got.route.manifest, got.route.size_bytes) == (
+        "n1",
+        one.copy,
+        one.manifest,
+        80,
+    )
     tier.release(one.instance)
     assert read(slab, one) is None
     assert read(slab, two) is not None
@@ -72,7 +85,9 @@ def test_rotten_bytes_are_left_to_the_node(tier: DramTier) -> None:
 
 def test_the_newest_copy_of_a_group_is_found(tier: DramTier) -> None:
     slab, old = mapped(tier), sample(1, 0)
-    new = evolve(old, instance=evolve(old.instance, copy=old.copy._replace(revision=9), slots=((1, 1),)))
+    new = evolve(
+        old, instance=evolve(old.instance, copy=old.copy._replace(revision=9), slots=((1, 1),))
+    )
     for each in (new, old):
         TierConformance.put(tier, each)
     assert read(slab, old).route.copy == new.copy  # type: ignore[union-attr]
@@ -86,7 +101,9 @@ def test_a_reader_can_not_write(tier: DramTier) -> None:
         mmap.mmap(tier.shared, 0)
 
 
-def test_a_python_without_the_word_for_it_shares_memory_as_well(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_python_without_the_word_for_it_shares_memory_as_well(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """conda-forge's, for one."""
     monkeypatch.delattr(os, "memfd_create")
     with closing(DramTier(4, "n1")) as tier:
@@ -111,7 +128,7 @@ def test_as_many_groups_as_slots_are_found() -> None:
     assert not any(slab._index), "places in the index are not given back"
 
 
-# ---- at the same time ------------------------------------------------------------------------------------------
+# ---- at the same time
 
 
 NEVER = 10**9
@@ -129,10 +146,14 @@ class AllEqual(tuple[int, ...]):
     __hash__ = None  # type: ignore[assignment]
 
 
-def disturbed(reader: Callable[[], Any], steps: list[Callable[[], None]], at: tuple[int, ...]) -> tuple[Any, int]:
-    """What `reader` gives when step `i` happens before its line `at[i]`; and how many lines it has run."""
+def disturbed(
+    reader: Callable[[], Any], steps: list[Callable[[], None]], at: tuple[int, ...]
+) -> tuple[Any, int]:
+    """What `reader` gives when step `i` happens before its line `at[i]`; and how many lines it has
+    run.
+    """
     lines, left = 0, list(zip(at, steps, strict=True))
-    watched = {slab_module.__file__, nearby.__file__}
+    watched = {slab_module.__file__, shared_memory.__file__}
 
     def trace(frame: FrameType, event: str, _: Any) -> Any:
         nonlocal lines
@@ -159,8 +180,9 @@ SMALL, IN_PIECES = sample(1, 0), make_sample(2, (SLOT_BYTES + 40,), slots=(0, 2)
 
 
 def mixtures(tier: DramTier, old: Sample = ONE, new: Sample = OTHER) -> Iterator[GotGroup]:
-    """What a reader gets that is no whole instance: release, writing and sealing of other bytes happen before any two of his
-    lines."""
+    """What a reader gets that is no whole instance: release, writing and sealing of other bytes
+    happen before any two of his lines.
+    """
     slab, new = mapped(tier), evolve(new, spec=evolve(new.spec, group=old.spec.group))
     steps = [
         lambda: tier.release(old.instance),
@@ -172,7 +194,10 @@ def mixtures(tier: DramTier, old: Sample = ONE, new: Sample = OTHER) -> Iterator
     pairs = list(combinations_with_replacement([*range(lines), NEVER], 2))
     for at in [(i, i, j) for i, j in pairs] + [(i, j, j) for i, j in pairs]:
         got, _ = disturbed(lambda: read(slab, old), steps, at)
-        if got is not None and (got.route.copy, got.data) not in ((old.copy, old.data), (new.copy, new.data)):
+        if got is not None and (got.route.copy, got.data) not in (
+            (old.copy, old.data),
+            (new.copy, new.data),
+        ):
             yield got
         for each in (old, new):
             tier.release(each.instance)
@@ -184,7 +209,7 @@ def test_whatever_changes_under_a_reader_he_gets_one_whole_instance(
     tier: DramTier, old: Sample, new: Sample, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Without the help of checksums."""
-    monkeypatch.setattr(nearby, "checksums", lambda name, data: AllEqual())
+    monkeypatch.setattr(shared_memory, "checksums", lambda name, data: AllEqual())
     assert not list(mixtures(tier, old, new))
 
 
@@ -203,6 +228,6 @@ def stamps_stay(slab: Slab, instance: Instance) -> None:
 def test_without_a_second_look_he_would_not(
     tier: DramTier, name: str, fault: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(nearby, "checksums", lambda name, data: AllEqual())
+    monkeypatch.setattr(shared_memory, "checksums", lambda name, data: AllEqual())
     monkeypatch.setattr(Slab, name, fault)
     assert next(mixtures(tier), None) is not None

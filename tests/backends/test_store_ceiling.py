@@ -1,4 +1,6 @@
-"""A directory whose store keeps no records (`ceiling.py`): what is written, when, and what a start makes of it."""
+"""A directory whose store keeps no records (`ceiling.py`): what is written, when, and what a start
+makes of it.
+"""
 
 from __future__ import annotations
 
@@ -12,13 +14,13 @@ from pinfold.backends.base import StoreFenced, StoreForeign
 from pinfold.backends.metadata.ceiling import CeilingStore
 from pinfold.backends.metadata.lmdb import LmdbStore
 from pinfold.backends.metadata.memory import Fault, MemoryStore
-from pinfold.chaos.simulator import plan, run_plan
-from pinfold.chaos.simulator.faults import Later
 from pinfold.core.directory import Directory
 from pinfold.core.directory.state import OWN, RECORD_TYPES, Mark, Meta, Node, Purged, Restored
 from pinfold.core.driver import Outcome
 from pinfold.core.effects import MARKS, META, NODES, PURGES, RESTORED, Write
 from pinfold.core.ids import NodeName, Peer
+from pinfold.verify.simulator import plan, run_plan
+from pinfold.verify.simulator.faulty_io import Later
 
 AHEAD = 100
 
@@ -56,7 +58,9 @@ def world() -> World:
     return World()
 
 
-def test_the_first_commit_of_a_term_waits_for_its_ceiling_and_the_next_ones_for_nothing(world: World) -> None:
+def test_the_first_commit_of_a_term_waits_for_its_ceiling_and_the_next_ones_for_nothing(
+    world: World,
+) -> None:
     assert world.ceiling == AHEAD
     for revision in range(1, AHEAD + 1):
         assert world.commit(revision, (NODES, NodeName("n"), None)) is Outcome.DONE
@@ -78,12 +82,16 @@ def test_a_purge_is_on_the_disk_before_anybody_is_told_of_it(world: World) -> No
     assert list(world.inner.load()[PURGES]) == [purged[1]], "what was refused does not happen later"
 
 
-def test_nothing_above_the_ceiling_is_committed_before_a_higher_one_is_written(world: World) -> None:
+def test_nothing_above_the_ceiling_is_committed_before_a_higher_one_is_written(
+    world: World,
+) -> None:
     assert world.commit(10 * AHEAD) is Outcome.DONE
     assert world.ceiling == 20 * AHEAD, "as far again as the term has come"
 
 
-def test_a_disk_that_fails_is_told_of_and_stops_the_directory_at_the_ceiling_alone(world: World) -> None:
+def test_a_disk_that_fails_is_told_of_and_stops_the_directory_at_the_ceiling_alone(
+    world: World,
+) -> None:
     world.inner.full = True
     for revision in range(1, AHEAD + 1):
         assert world.commit(revision) is Outcome.DONE
@@ -96,7 +104,9 @@ def test_a_disk_that_fails_is_told_of_and_stops_the_directory_at_the_ceiling_alo
     assert world.commit(AHEAD + 1) is Outcome.DONE
 
 
-def test_a_write_of_which_nobody_knows_ends_the_term_at_the_ceiling_and_not_before(world: World) -> None:
+def test_a_write_of_which_nobody_knows_ends_the_term_at_the_ceiling_and_not_before(
+    world: World,
+) -> None:
     world.inner.inject(Fault.UNKNOWN_LOST)
     for revision in range(AHEAD // 2, AHEAD + 1):
         assert world.commit(revision) is Outcome.DONE
@@ -164,7 +174,12 @@ def test_a_store_with_records_is_left_alone(world: World) -> None:
 
 
 def test_a_holder_that_says_nothing_hears_with_its_next_renewal_that_it_holds_nothing() -> None:
-    actions = [["put", [0, 0, 3, 1, 3]], ["wait", [300]], ["crash_directory", [1, 2]], ["wait", [1_500]]]
+    actions = [
+        ["put", [0, 0, 3, 1, 3]],
+        ["wait", [300]],
+        ["crash_directory", [1, 2]],
+        ["wait", [1_500]],
+    ]
     outcome = run_plan(plan(0, profile="memory", actions=actions))
     assert outcome.verdict == "fine", outcome.what
     assert outcome.faults["holds given up in time"] == 1

@@ -1,4 +1,6 @@
-"""The LMDB store among real processes and full disks: what was answered DONE is there, and nothing is there in part."""
+"""The LMDB store among real processes and full disks: what was answered DONE is there, and nothing
+is there in part.
+"""
 
 import os
 import shutil
@@ -21,20 +23,24 @@ from pinfold.core.driver import Outcome
 from pinfold.testing import KIT_SCHEMA
 from pinfold.testing.records import Small
 
-PROCESSES = Path(__file__).parents[1] / "store_processes.py"
+PROCESSES = Path(__file__).parents[1] / "support" / "store_processes.py"
 ENVIRONMENT = {**os.environ, "PYTHONPATH": str(PROCESSES.parent.parent)}
 
 
 def lines_of(*words: object) -> list[str]:
     command = [sys.executable, str(PROCESSES), *map(str, words)]
-    return subprocess.run(command, capture_output=True, text=True, timeout=60, check=True, env=ENVIRONMENT).stdout.splitlines()
+    return subprocess.run(
+        command, capture_output=True, text=True, timeout=60, check=True, env=ENVIRONMENT
+    ).stdout.splitlines()
 
 
 @pytest.mark.processes
 def test_a_killed_writer_leaves_all_that_was_answered_and_nothing_in_part(tmp_path: Path) -> None:
     for round_number in range(4):
         command = [sys.executable, str(PROCESSES), "stream", str(tmp_path / str(round_number))]
-        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=ENVIRONMENT) as writer:
+        with subprocess.Popen(
+            command, stdout=subprocess.PIPE, text=True, env=ENVIRONMENT
+        ) as writer:
             assert writer.stdout is not None
             said = [writer.stdout.readline() for _ in range(3 + 9 * round_number)]
             writer.kill()
@@ -50,8 +56,15 @@ def test_a_killed_writer_leaves_all_that_was_answered_and_nothing_in_part(tmp_pa
 
 @pytest.mark.processes
 def test_a_file_size_limit_refuses_commits_and_loses_nothing(tmp_path: Path) -> None:
-    """C92, with the limit on file sizes in the place of the full disk: a short write has no error number of its own."""
-    assert lines_of("fill", tmp_path / "s", 400_000) == ["NOT_DONE StoreError True", "NOT_DONE True", "DONE True", "True 1"]
+    """C92, with the limit on file sizes in the place of the full disk: a short write has no error
+    number of its own.
+    """
+    assert lines_of("fill", tmp_path / "s", 400_000) == [
+        "NOT_DONE StoreError True",
+        "NOT_DONE True",
+        "DONE True",
+        "True 1",
+    ]
 
 
 @pytest.mark.processes
@@ -91,10 +104,17 @@ def small_disk() -> Iterator[Path]:
     """A file system of 1 MiB."""
     with tempfile.TemporaryDirectory() as folder:
         mount = shutil.which("mount")
-        if mount is None or subprocess.run(
-            [mount, "-t", "tmpfs", "-o", "size=1m", "pinfold-test", folder], capture_output=True, check=False
-        ).returncode:
-            pytest.skip("mounting a small tmpfs is not permitted here; the file size limit stands for it")
+        if (
+            mount is None
+            or subprocess.run(
+                [mount, "-t", "tmpfs", "-o", "size=1m", "pinfold-test", folder],
+                capture_output=True,
+                check=False,
+            ).returncode
+        ):
+            pytest.skip(
+                "mounting a small tmpfs is not permitted here; the file size limit stands for it"
+            )
         try:
             yield Path(folder)
         finally:
@@ -145,12 +165,14 @@ def batch(number: int) -> list[tuple[str, Any, Small]]:
     return [("small", (number, part), Small(part, "x" * 2000)) for part in range(8)]
 
 
-# ---- crash points of one commit ------------------------------------------------------------------------------
+# ---- crash points of one commit
 
 
 def test_every_state_of_the_file_between_two_commits_opens_to_one_of_them(tmp_path: Path) -> None:
-    """A power cut in the middle of a commit: any of its pages may be on the disk, but the meta page only after all of them. So
-    with the old meta pages and any subset of the new pages, the store must be in the old state."""
+    """A power cut in the middle of a commit: any of its pages may be on the disk, but the meta page
+    only after all of them. So with the old meta pages and any subset of the new pages, the store
+    must be in the old state.
+    """
     with LmdbStore(tmp_path / "s", KIT_SCHEMA) as store:
         for number in range(6):
             store.commit(batch(number))
@@ -159,9 +181,18 @@ def test_every_state_of_the_file_between_two_commits_opens_to_one_of_them(tmp_pa
         store.commit([*batch(7), *(("small", (2, part), None) for part in range(8))])
         new = store.load()
         after = (tmp_path / "s" / "data.mdb").read_bytes()
-    pages = [n for n in range(2, len(after) // 4096) if after[4096 * n : 4096 * (n + 1)] != before[4096 * n : 4096 * (n + 1)]]
+    pages = [
+        n
+        for n in range(2, len(after) // 4096)
+        if after[4096 * n : 4096 * (n + 1)] != before[4096 * n : 4096 * (n + 1)]
+    ]
     assert len(pages) > 4
-    for written in [[], pages, *(pages[:n] for n in range(1, len(pages))), *(pages[n:] for n in range(1, len(pages)))]:
+    for written in [
+        [],
+        pages,
+        *(pages[:n] for n in range(1, len(pages))),
+        *(pages[n:] for n in range(1, len(pages))),
+    ]:
         torn = bytearray(before.ljust(len(after), b"\0"))
         for page in written:
             torn[4096 * page : 4096 * (page + 1)] = after[4096 * page : 4096 * (page + 1)]
@@ -176,7 +207,7 @@ def opened(tmp_path: Path, data: bytes) -> dict[str, dict[Any, Any]]:
         return store.load()
 
 
-# ---- outcomes ------------------------------------------------------------------------------------------------
+# ---- outcomes
 
 
 class Broken:
@@ -204,12 +235,18 @@ def test_an_error_before_anything_was_written_is_not_done(tmp_path: Path) -> Non
         assert store.commit(batch(1)) is Outcome.DONE
 
 
-def test_a_handle_whose_outcome_is_unknown_serves_nothing_more_and_lets_go_of_the_store(tmp_path: Path) -> None:
+def test_a_handle_whose_outcome_is_unknown_serves_nothing_more_and_lets_go_of_the_store(
+    tmp_path: Path,
+) -> None:
     store = LmdbStore(tmp_path / "s", KIT_SCHEMA)
     store._database._uncertain = True
     calls: list[Callable[[], object]] = [
-        store.load, store.scan, lambda: store.commit(batch(1)), lambda: store.fence(1), lambda: store.backup(tmp_path / "b")
-    ]  # fmt: skip
+        store.load,
+        store.scan,
+        lambda: store.commit(batch(1)),
+        lambda: store.fence(1),
+        lambda: store.backup(tmp_path / "b"),
+    ]
     for call in calls:
         with pytest.raises(StoreUncertain):
             call()

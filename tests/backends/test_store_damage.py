@@ -1,4 +1,6 @@
-"""Damaged LMDB files: refused with a sentence, never served in part, and never the end of the process."""
+"""Damaged LMDB files: refused with a sentence, never served in part, and never the end of the
+process.
+"""
 
 import os
 from contextlib import suppress
@@ -53,7 +55,9 @@ def test_flipped_bits_are_found_or_lie_where_nothing_is(full: Path) -> None:
     good = (full / "data.mdb").read_bytes()
     found = 0
     for offset in range(3, len(good), len(good) // 150):
-        (full / "data.mdb").write_bytes(good[:offset] + bytes([good[offset] ^ 0x10]) + good[offset + 1 :])
+        (full / "data.mdb").write_bytes(
+            good[:offset] + bytes([good[offset] ^ 0x10]) + good[offset + 1 :]
+        )
         try:
             with LmdbStore(full, KIT_SCHEMA, readonly=True) as store:
                 assert store.load() == wanted
@@ -65,7 +69,9 @@ def test_flipped_bits_are_found_or_lie_where_nothing_is(full: Path) -> None:
 
 @pytest.mark.parametrize("commits", [6, 9])
 def test_a_flipped_bit_in_a_meta_page_loses_no_commit(tmp_path: Path, commits: int) -> None:
-    """Each bit of its flags, of a root, and of the number by which LMDB chooses the newer one, whichever that is."""
+    """Each bit of its flags, of a root, and of the number by which LMDB chooses the newer one,
+    whichever that is.
+    """
     writer = LmdbStore(tmp_path / "s", KIT_SCHEMA)
     for number in range(commits):
         writer.commit([("small", 0, Small(number, ""))])
@@ -84,7 +90,9 @@ def test_a_flipped_bit_in_a_meta_page_loses_no_commit(tmp_path: Path, commits: i
                     assert store.load()["small"] == {0: Small(-1, "")}, (page, offset, bit)
 
 
-def test_only_a_store_that_was_closed_is_opened_without_a_look_at_all_pages(full: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_a_store_that_was_closed_is_opened_without_a_look_at_all_pages(
+    full: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Whoever was killed, perhaps by what he has read there, has left no note of a good end."""
     walks: list[str] = []
     monkeypatch.setattr("lmdb.verify.verify", lambda folder: walks.append(folder) or [])
@@ -100,11 +108,16 @@ def test_a_flipped_bit_in_a_record_names_its_key(full: Path) -> None:
     data = (full / "data.mdb").read_bytes()
     place = data.rfind(b"t" * 80)
     (full / "data.mdb").write_bytes(data[:place] + b"T" + data[place + 1 :])
-    with LmdbStore(full, KIT_SCHEMA) as store, pytest.raises(StoreDamaged, match="record of small under"):
+    with (
+        LmdbStore(full, KIT_SCHEMA) as store,
+        pytest.raises(StoreDamaged, match="record of small under"),
+    ):
         store.load()
 
 
-def test_a_store_whose_term_cannot_be_read_is_refused_before_anything_is_read_from_it(full: Path) -> None:
+def test_a_store_whose_term_cannot_be_read_is_refused_before_anything_is_read_from_it(
+    full: Path,
+) -> None:
     with LmdbStore(full, KIT_SCHEMA) as store:
         store._database.write({TERM_KEY: b"no term"})
     with pytest.raises(StoreDamaged, match="its term cannot be read"):

@@ -1,4 +1,6 @@
-"""Large commits go through a journal inside the LMDB file, invisibly to readers, backups and recovery."""
+"""Large commits go through a journal inside the LMDB file, invisibly to readers, backups and
+recovery.
+"""
 
 import random
 import shutil
@@ -18,8 +20,13 @@ def test_scans_backups_and_crash_images_have_every_commit(tmp_path, monkeypatch)
     chance, expected, journaled = random.Random(1), {}, set()
     with LmdbStore(tmp_path / "store", SCHEMA, journal=True) as store:
         for step in range(30):
-            changes = {chance.randrange(50): chance.choice([None, (step,)]) for _ in range(chance.choice([1, 3, 20]))}
-            assert store.commit([("rows", key, row) for key, row in changes.items()]) is Outcome.DONE
+            changes = {
+                chance.randrange(50): chance.choice([None, (step,)])
+                for _ in range(chance.choice([1, 3, 20]))
+            }
+            assert (
+                store.commit([("rows", key, row) for key, row in changes.items()]) is Outcome.DONE
+            )
             expected = {key: row for key, row in (expected | changes).items() if row}
             journaled.add(store._database.get(lmdb_journal._key(0)) is not None)
             assert [row[1:] for row in store.scan()] == sorted(expected.items())
@@ -34,7 +41,10 @@ def test_scans_backups_and_crash_images_have_every_commit(tmp_path, monkeypatch)
 def test_a_full_store_keeps_what_it_has_confirmed_and_opens_again(tmp_path):
     limits, confirmed = {"map_bytes": 3 << 19, "map_bytes_max": 3 << 19, "journal": True}, 0
     with LmdbStore(tmp_path, SCHEMA, **limits) as store:
-        while store.commit([("rows", confirmed + at, (bytes(1_000),)) for at in range(100)]) is Outcome.DONE:
+        while (
+            store.commit([("rows", confirmed + at, (bytes(1_000),)) for at in range(100)])
+            is Outcome.DONE
+        ):
             confirmed += 100
     assert confirmed > 1_000  # past a fold that did not fit
     with LmdbStore(tmp_path, SCHEMA, **limits) as store:

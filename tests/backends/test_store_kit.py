@@ -1,4 +1,6 @@
-"""The conformance kit for stores can see: each known-bad store fails the tests made for it, and only those."""
+"""The conformance kit for stores can see: each known-bad store fails the tests made for it, and
+only those.
+"""
 
 import pytest
 
@@ -20,5 +22,11 @@ def test_the_reference_store_fails_none() -> None:
 
 
 def test_each_test_of_the_kit_has_a_store_that_fails_it() -> None:
-    failed_in_test_store_sqlite = {"test_a_commit_is_not_done_without_a_sync", "test_a_killed_writer_leaves_whole_commits"}
-    assert names_of_the_kit() - {name for bad in BAD_STORES for name in bad.seen_by} == failed_in_test_store_sqlite
+    failed_in_test_store_sqlite = {
+        "test_a_commit_is_not_done_without_a_sync",
+        "test_a_killed_writer_leaves_whole_commits",
+    }
+    assert (
+        names_of_the_kit() - {name for bad in BAD_STORES for name in bad.seen_by}
+        == failed_in_test_store_sqlite
+    )

@@ -1,4 +1,6 @@
-"""The LMDB store: it passes the kit, and refuses in one sentence whatever it cannot open, with nothing changed."""
+"""The LMDB store: it passes the kit, and refuses in one sentence whatever it cannot open, with
+nothing changed.
+"""
 
 import hashlib
 import os
@@ -31,7 +33,7 @@ from pinfold.core.driver import Outcome
 from pinfold.testing import KIT_SCHEMA, StoreConformance
 from pinfold.testing.records import Small
 
-PROCESSES = Path(__file__).parents[1] / "store_processes.py"
+PROCESSES = Path(__file__).parents[1] / "support" / "store_processes.py"
 ROOT = PROCESSES.parent.parent
 
 
@@ -39,7 +41,9 @@ def started(word: str, folder: Path) -> subprocess.Popen[str]:
     """A process of `store_processes` that goes on until its input ends."""
     words = [sys.executable, str(PROCESSES), word, str(folder)]
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
-    return subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=environment)
+    return subprocess.Popen(
+        words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=environment
+    )
 
 
 def run(*words: object) -> list[str]:
@@ -47,7 +51,12 @@ def run(*words: object) -> list[str]:
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
     words_as_text = [str(word) for word in words]
     done = subprocess.run(
-        [sys.executable, str(PROCESSES), *words_as_text], capture_output=True, text=True, timeout=60, check=True, env=environment
+        [sys.executable, str(PROCESSES), *words_as_text],
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=True,
+        env=environment,
     )
     return done.stdout.splitlines()
 
@@ -72,7 +81,10 @@ class FaultyTransaction:
 
 
 class FaultyEnvironment:
-    """LMDB's environment, whose next write meets `fault`. After a failure of the meta page LMDB refuses all writes (panic)."""
+    """LMDB's environment, whose next write meets `fault`.
+
+    After a failure of the meta page LMDB refuses all writes (panic).
+    """
 
     def __init__(self, env: Any, fault: Fault) -> None:
         self.env = env
@@ -132,7 +144,7 @@ class TestLmdbStore(StoreConformance):
         store._database._env = FaultyEnvironment(store._database._env, fault)
 
 
-# ---- opening -------------------------------------------------------------------------------------------------
+# ---- opening
 
 
 @pytest.fixture
@@ -147,12 +159,18 @@ def state_of(folder: Path) -> dict[str, str]:
     """Each file's digest, without the lock files, whose content means nothing."""
     if not folder.is_dir():
         return {}
-    files = [path for path in folder.rglob("*") if path.is_file() and path.name not in ("pinfold.lock", "lock.mdb")]
+    files = [
+        path
+        for path in folder.rglob("*")
+        if path.is_file() and path.name not in ("pinfold.lock", "lock.mdb")
+    ]
     return {str(path): hashlib.sha256(path.read_bytes()).hexdigest() for path in files}
 
 
 def refusal(path: Path, kind: type[StoreError], **how: Any) -> StoreError:
-    """Opening must be refused, with nothing changed, not even by a lock file of ours where there was none."""
+    """Opening must be refused, with nothing changed, not even by a lock file of ours where there
+    was none.
+    """
     before, had_lock = state_of(path), (path / "pinfold.lock").exists()
     with pytest.raises(kind) as raised:
         LmdbStore(path, KIT_SCHEMA, **how)
@@ -164,9 +182,15 @@ def refusal(path: Path, kind: type[StoreError], **how: Any) -> StoreError:
 
 
 def test_a_store_is_made_where_nothing_is_and_syncs_every_commit(tmp_path: Path) -> None:
-    with LmdbStore(tmp_path / "a" / "b", KIT_SCHEMA, owner="node/n1", shard=3, store_id="ab" * 16) as store:
+    with LmdbStore(
+        tmp_path / "a" / "b", KIT_SCHEMA, owner="node/n1", shard=3, store_id="ab" * 16
+    ) as store:
         assert store.identity.medium == "lmdb 0.9"
-        assert (store.identity.owner, store.identity.shard, store.identity.store_id) == ("node/n1", 3, "ab" * 16)
+        assert (store.identity.owner, store.identity.shard, store.identity.store_id) == (
+            "node/n1",
+            3,
+            "ab" * 16,
+        )
         flags = store._database._env.flags()
         assert (flags["sync"], flags["metasync"], flags["writemap"]) == (True, True, False)
 
@@ -180,7 +204,9 @@ def test_what_is_not_there_is_missing(tmp_path: Path) -> None:
 
 
 def test_another_owner_s_or_shard_s_store_is_foreign(made: Path) -> None:
-    assert "belongs to directory/0, not to directory/1" in str(refusal(made, StoreForeign, owner="directory/1"))
+    assert "belongs to directory/0, not to directory/1" in str(
+        refusal(made, StoreForeign, owner="directory/1")
+    )
     assert "shard 2, not to shard 1" in str(refusal(made, StoreForeign, shard=1))
     LmdbStore(made, KIT_SCHEMA, owner="directory/0", shard=2).close()
 
@@ -226,7 +252,10 @@ def test_a_store_of_a_later_format_is_refused(made: Path) -> None:
     assert "format 2" in str(refusal(made, StoreVersion))
 
 
-@pytest.mark.parametrize("left", [[], ["pinfold.lock"], ["pinfold.lock", "data.mdb"], ["pinfold.lock", "data.mdb", "lock.mdb"]])
+@pytest.mark.parametrize(
+    "left",
+    [[], ["pinfold.lock"], ["pinfold.lock", "data.mdb"], ["pinfold.lock", "data.mdb", "lock.mdb"]],
+)
 def test_a_creation_that_was_cut_short_is_finished(tmp_path: Path, left: list[str]) -> None:
     for name in left:
         (tmp_path / name).touch()
@@ -241,7 +270,12 @@ def test_a_creation_that_was_cut_short_before_its_first_commit_is_finished(tmp_p
 
 def test_permissions_are_said(made: Path) -> None:
     os.chmod(made.parent, 0o755)
-    for path, mode in ((made, 0o500), (made / "data.mdb", 0o400), (made / "lock.mdb", 0o400), (made / "pinfold.lock", 0o400)):
+    for path, mode in (
+        (made, 0o500),
+        (made / "data.mdb", 0o400),
+        (made / "lock.mdb", 0o400),
+        (made / "pinfold.lock", 0o400),
+    ):
         os.chmod(path, mode)
     try:
         assert run("denied", made) == ["StoreDenied 2"] * 2
@@ -249,7 +283,7 @@ def test_permissions_are_said(made: Path) -> None:
         os.chmod(made, 0o700)
 
 
-# ---- one writer ----------------------------------------------------------------------------------------------
+# ---- one writer
 
 
 def test_a_second_writer_in_this_process_is_refused_by_any_path(made: Path) -> None:
@@ -290,7 +324,7 @@ def test_a_deposed_writer_s_failed_claim_changes_nothing(made: Path) -> None:
         assert store.term == 9
 
 
-# ---- growth --------------------------------------------------------------------------------------------------
+# ---- growth
 
 
 def rows(start: int, count: int) -> list[tuple[str, int, Small]]:
@@ -340,11 +374,19 @@ def in_a_child(call: Callable[[], object]) -> str:
 
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
-def test_a_handle_is_of_no_use_in_a_forked_child_and_the_child_s_close_does_not_close_it(tmp_path: Path) -> None:
-    """LMDB's locks and reader slots belong to the process that opened it: a child that used them would break its parent's."""
+def test_a_handle_is_of_no_use_in_a_forked_child_and_the_child_s_close_does_not_close_it(
+    tmp_path: Path,
+) -> None:
+    """LMDB's locks and reader slots belong to the process that opened it: a child that used them
+    would break its parent's.
+    """
     with LmdbStore(tmp_path / "s", KIT_SCHEMA) as store:
         store.commit(rows(0, 1))
-        calls: list[Callable[[], object]] = [store.load, lambda: store.commit(rows(1, 1)), lambda: next(store.scan())]
+        calls: list[Callable[[], object]] = [
+            store.load,
+            lambda: store.commit(rows(1, 1)),
+            lambda: next(store.scan()),
+        ]
         assert [in_a_child(call) for call in calls] == ["StoreClosed"] * 3
         assert in_a_child(store.close) == "nothing"
         assert store.commit(rows(2, 1)) is Outcome.DONE
@@ -363,7 +405,9 @@ def test_scans_that_were_dropped_hold_nothing(tmp_path: Path) -> None:
             list(half)
 
 
-def test_a_reader_that_was_killed_does_not_make_the_file_grow_for_ever(made: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_reader_that_was_killed_does_not_make_the_file_grow_for_ever(
+    made: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(lmdb_database, "CLEARED_EVERY", 3)
     with LmdbStore(made, KIT_SCHEMA) as store:
         store.commit(rows(10, 600))
@@ -378,7 +422,7 @@ def test_a_reader_that_was_killed_does_not_make_the_file_grow_for_ever(made: Pat
         assert str(reader.pid) not in store._database._env.readers()
 
 
-# ---- backup --------------------------------------------------------------------------------------------------
+# ---- backup
 
 
 def test_a_backup_is_a_store_in_the_state_of_one_instant(made: Path) -> None:

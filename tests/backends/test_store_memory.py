@@ -66,7 +66,9 @@ def test_a_full_store_refuses_and_takes_the_same_writes_when_there_is_room() -> 
 
 
 @pytest.mark.parametrize(("fault", "there"), [(Fault.UNKNOWN_DONE, [1]), (Fault.UNKNOWN_LOST, [])])
-def test_an_unknown_outcome_shows_itself_after_opening_again(fault: Fault, there: list[int]) -> None:
+def test_an_unknown_outcome_shows_itself_after_opening_again(
+    fault: Fault, there: list[int]
+) -> None:
     store = MemoryStore(KIT_SCHEMA)
     store.inject(fault)
     assert store.commit(small(1)) is Outcome.UNKNOWN
@@ -81,7 +83,11 @@ def test_an_unknown_outcome_shows_itself_after_opening_again(fault: Fault, there
 def test_faults_are_met_in_order_one_each() -> None:
     store = MemoryStore(KIT_SCHEMA)
     store.inject(Fault.REFUSED, Fault.REFUSED)
-    assert [store.commit(small(1)) for _ in range(3)] == [Outcome.NOT_DONE, Outcome.NOT_DONE, Outcome.DONE]
+    assert [store.commit(small(1)) for _ in range(3)] == [
+        Outcome.NOT_DONE,
+        Outcome.NOT_DONE,
+        Outcome.DONE,
+    ]
 
 
 def test_copies_go_their_own_ways() -> None:

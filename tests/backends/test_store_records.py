@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from pinfold.backends.base import StoreDamaged, StoreUnfit, StoreVersion
 from pinfold.backends.metadata.records import RECORD_BYTES_MAX, RecordCodec, seal, unseal
-from pinfold.backends.metadata.shapes import Shapes, decode_key, encode_key
+from pinfold.backends.metadata.validation import Shapes, decode_key, encode_key
 from pinfold.core.directory.state import FORMAT, RECORD_TYPES
 from pinfold.testing.records import DURABLE, KEYS, KIT_SCHEMA, SAMPLES, Small
 
@@ -108,13 +108,15 @@ def test_a_table_of_a_newer_pinfold_is_refused() -> None:
         decoded(key, other.encode_value(key, "later", ()))
 
 
-@pytest.mark.parametrize("key", [b"", b"no zero", b"small\0", b"small\0i123", b"small\0t1", b"small\0x", b"small\0s\xff"])
+@pytest.mark.parametrize(
+    "key", [b"", b"no zero", b"small\0", b"small\0i123", b"small\0t1", b"small\0x", b"small\0s\xff"]
+)
 def test_damaged_keys_are_named(key: bytes) -> None:
     with pytest.raises(StoreDamaged):
         decoded(key, b"")
 
 
-# ---- versions ------------------------------------------------------------------------------------------------
+# ---- versions
 
 
 @define
@@ -133,18 +135,25 @@ def test_an_old_record_is_read_through_its_migrations() -> None:
     key = writer.encode_key("small", 1)
     value = writer.encode_value(key, "small", Old(5))
     steps = {("small", 1): lambda old: [old[0] * 1000], ("small", 2): lambda old: [*old, "ms"]}
-    assert decoded(key, value, RecordCodec({"small": New}, versions={"small": 3}, migrations=steps))[2] == New(5000, "ms")
+    assert decoded(
+        key, value, RecordCodec({"small": New}, versions={"small": 3}, migrations=steps)
+    )[2] == New(5000, "ms")
     with pytest.raises(StoreVersion, match=r"an older pinfold \(version 1, expected 2"):
         decoded(key, value, RecordCodec({"small": New}, versions={"small": 2}))
 
 
 @pytest.mark.parametrize("table", sorted(RECORD_TYPES))
 @pytest.mark.parametrize(("version", "whose"), [(5, "an older"), (FORMAT + 1, "a newer")])
-def test_a_store_of_the_core_in_another_format_is_refused_with_the_way_on(table: str, version: int, whose: str) -> None:
+def test_a_store_of_the_core_in_another_format_is_refused_with_the_way_on(
+    table: str, version: int, whose: str
+) -> None:
     other = RecordCodec({table: Old}, versions=version)
     key = other.encode_key(table, "k")
     now = RecordCodec(RECORD_TYPES, versions=FORMAT)
-    with pytest.raises(StoreVersion, match=f"{table} .*{whose} pinfold .version {version}, expected {FORMAT}.: .*--from-nodes"):
+    with pytest.raises(
+        StoreVersion,
+        match=f"{table} .*{whose} pinfold .version {version}, expected {FORMAT}.: .*--from-nodes",
+    ):
         decoded(key, other.encode_value(key, table, Old(5)), now)
 
 
@@ -153,7 +162,9 @@ def test_every_program_that_opens_a_directory_s_store_says_which_format_it_knows
         ast.unparse(call)
         for path in sorted((Path(__file__).parents[2] / "pinfold").rglob("*.py"))
         for call in ast.walk(ast.parse(path.read_text()))
-        if isinstance(call, ast.Call) and "RECORD_TYPES" in map(ast.unparse, call.args) and "LmdbStore" in ast.unparse(call.func)
+        if isinstance(call, ast.Call)
+        and "RECORD_TYPES" in map(ast.unparse, call.args)
+        and "LmdbStore" in ast.unparse(call.func)
     ]
     assert len(opened) >= 3
     assert [call for call in opened if "versions=FORMAT" not in call] == []
@@ -166,7 +177,7 @@ def test_a_record_of_a_later_version_is_refused() -> None:
         decoded(key, writer.encode_value(key, "small", Old(5)), RecordCodec({"small": Old}))
 
 
-# ---- what does not fit ---------------------------------------------------------------------------------------
+# ---- what does not fit
 
 
 def test_a_record_that_is_too_large_is_refused() -> None:
@@ -204,12 +215,25 @@ def test_a_value_is_msgpack_of_version_and_plain_form() -> None:
 
 @pytest.mark.parametrize(
     ("missing", "module"),
-    [("msgspec", "records"), ("msgspec", "lmdb"), ("lmdb", "lmdb"), ("msgspec", "memory"), ("lmdb", "base")],
+    [
+        ("msgspec", "records"),
+        ("msgspec", "lmdb"),
+        ("lmdb", "lmdb"),
+        ("msgspec", "memory"),
+        ("lmdb", "base"),
+    ],
 )
 def test_a_missing_library_is_one_sentence_that_names_the_extra(missing: str, module: str) -> None:
     code = f"import sys\nsys.modules[{missing!r}] = None\nimport pinfold.backends.{module}"
     environment = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[2])}
-    run = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=False, env=environment)
+    run = subprocess.run(
+        [sys.executable, "-c", code],
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+        env=environment,
+    )
     last = run.stderr.strip().splitlines()[-1] if run.stderr else ""
     if module in ("memory", "base"):
         assert run.returncode == 0, last
@@ -220,5 +244,10 @@ def test_a_missing_library_is_one_sentence_that_names_the_extra(missing: str, mo
 
 def test_rows_are_read_by_their_own_table_in_any_order() -> None:
     """Those that follow one of their kind are read in a shorter way."""
-    rows = [("small", b"a", Small(1)), ("facts", "f", (1, "x")), ("small", b"b", Small(2)), ("small", b"c", Small(3))]
+    rows = [
+        ("small", b"a", Small(1)),
+        ("facts", "f", (1, "x")),
+        ("small", b"b", Small(2)),
+        ("small", b"c", Small(3)),
+    ]
     assert list(CODEC.decode([encoded(*row) for row in rows])) == rows

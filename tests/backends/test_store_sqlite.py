@@ -1,4 +1,7 @@
-"""The example store passes the suite. Without syncs or transactions it fails, although its `crash` hook only reopens it."""
+"""The example store passes the suite.
+
+Without syncs or transactions it fails, although its `crash` hook only reopens it.
+"""
 
 import sqlite3
 from contextlib import contextmanager, nullcontext

@@ -29,12 +29,14 @@ from pinfold.testing.samples import make_sample
 from pinfold.testing.tiers import FolderTierConformance as Suite
 from pinfold.testing.tiers import expect
 from tests.backends.test_shared_stores import SharedStoreChecks
-from tests.running import PINFOLD, in_process, until
-from tests.seaweed import BUCKET, fetch, seaweed
+from tests.support.processes import PINFOLD, in_process, until
+from tests.support.seaweed import BUCKET, fetch, seaweed
 
 pytestmark = [
     pytest.mark.processes,
-    pytest.mark.skipif(not shutil.which("weed"), reason="needs SeaweedFS's `weed` on PATH (conda-forge: seaweedfs)"),
+    pytest.mark.skipif(
+        not shutil.which("weed"), reason="needs SeaweedFS's `weed` on PATH (conda-forge: seaweedfs)"
+    ),
 ]
 
 
@@ -83,7 +85,9 @@ class TestBucket(SharedStoreChecks, Suite):
             staged.seek(staged.read().index(data))
             staged.write(flipped)
         else:
-            self.write_raw(name := published_name(sample.copy), self.read_raw(name).replace(data, flipped))
+            self.write_raw(
+                name := published_name(sample.copy), self.read_raw(name).replace(data, flipped)
+            )
 
     def outages(self):
         saved = {name: self.read_raw(name) for name in self.raw.names()}
@@ -96,7 +100,9 @@ class TestBucket(SharedStoreChecks, Suite):
     def test_no_other_user_may_read_the_bytes(self):
         self.put(self.fresh(), one := self.sample(1))
         with pytest.raises(HTTPError, match="403") as refused:
-            fetch(f"{os.environ['AWS_ENDPOINT_URL']}/{BUCKET}/{self.folder.name}/tier/{published_name(one.copy)}")
+            fetch(
+                f"{os.environ['AWS_ENDPOINT_URL']}/{BUCKET}/{self.folder.name}/tier/{published_name(one.copy)}"
+            )
         refused.value.close()
 
 
@@ -122,7 +128,9 @@ def test_a_large_object_is_staged_on_disk_and_read_in_parallel_ranges(url, monke
 
     store._objects._s3, memory = Counted(), MemoryTier()
     source = Instance(one.copy, pinfold.Tier.REMOTE_SSD, (), "cold")
-    TierSet({one.instance.tier: memory}, {"cold": store}).run(CloneInstance(1, source, one.instance, one.spec, one.manifest))
+    TierSet({one.instance.tier: memory}, {"cold": store}).run(
+        CloneInstance(1, source, one.instance, one.spec, one.manifest)
+    )
     Suite.assert_readable(memory, one)
     assert requests == ["get"] * 5
 
@@ -143,29 +151,47 @@ def test_a_bucket_that_hangs_at_startup_is_marked_later(url, server, monkeypatch
     assert store.check(30) == "c1 cold"
 
 
-@pytest.mark.parametrize(("changed", "name", "message"), [
-    ({"AWS_SECRET_ACCESS_KEY": "wrong"}, BUCKET, "credentials were rejected"),
-    ({"AWS_ACCESS_KEY_ID": "wrong"}, BUCKET, "credentials were rejected"),
-    ({"AWS_ACCESS_KEY_ID": "dummy\n"}, BUCKET, "contains a space or a line break"),
-    ({}, "missing", "the bucket does not exist"),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("changed", "name", "message"),
+    [
+        ({"AWS_SECRET_ACCESS_KEY": "wrong"}, BUCKET, "credentials were rejected"),
+        ({"AWS_ACCESS_KEY_ID": "wrong"}, BUCKET, "credentials were rejected"),
+        ({"AWS_ACCESS_KEY_ID": "dummy\n"}, BUCKET, "contains a space or a line break"),
+        ({}, "missing", "the bucket does not exist"),
+    ],
+)
 def test_misconfiguration_gives_a_clear_error(changed, name, message, monkeypatch, tmp_path, capfd):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PINFOLD_NODE_DRAM", "1MiB")
     nobody = f"ipc://{tmp_path}/d"
-    for variable, value in {**changed, "PINFOLD_STORES": f"cold=s3://{name}/kv", "PINFOLD_NODE_DIRECTORIES": nobody}.items():
+    for variable, value in {
+        **changed,
+        "PINFOLD_STORES": f"cold=s3://{name}/kv",
+        "PINFOLD_NODE_DIRECTORIES": nobody,
+    }.items():
         monkeypatch.setenv(variable, value)
     cli = in_process(capfd)
     assert message in cli("--endpoints", nobody, "doctor", "--timeout", "50ms", code=1).out
     assert message in cli("restore", "--from-nodes", code=1).err
-    node = subprocess.run([PINFOLD, "node", "--name", "n1"], capture_output=True, text=True, timeout=60, check=False)
+    node = subprocess.run(
+        [PINFOLD, "node", "--name", "n1"], capture_output=True, text=True, timeout=60, check=False
+    )
     assert (node.returncode, message in node.stderr, "Traceback" in node.stderr) == (1, True, False)
 
 
-def test_a_cluster_survives_a_frozen_bucket_and_a_new_cluster_serves_its_groups(url, server, tmp_path, capfd, monkeypatch):
+def test_a_cluster_survives_a_frozen_bucket_and_a_new_cluster_serves_its_groups(
+    url, server, tmp_path, capfd, monkeypatch
+):
     monkeypatch.chdir(tmp_path)
-    values = {"stores": f"cold={url},1TiB,zstd", "node.dram": "8MiB", "node.ssd": "64MiB", "directory.scan": "300ms"}
-    options = ClusterOptions(nodes=("n1", "n2"), data=tmp_path / "data", values=values, stores=(), keys=True)
+    values = {
+        "stores": f"cold={url},1TiB,zstd",
+        "node.dram": "8MiB",
+        "node.ssd": "64MiB",
+        "directory.scan": "300ms",
+    }
+    options = ClusterOptions(
+        nodes=("n1", "n2"), data=tmp_path / "data", values=values, stores=(), keys=True
+    )
     data = [[os.urandom(1 << 20), bytes([number]) * (1 << 20)] for number in range(12)]
     monkeypatch.setenv("PINFOLD_CONFIG", str(options.data / "pinfold.toml"))
     monkeypatch.setenv("PINFOLD_KEYS_FILE", str(file_of(options.data / "keys", "admin")))
@@ -175,7 +201,10 @@ def test_a_cluster_survives_a_frozen_bucket_and_a_new_cluster_serves_its_groups(
             assert [bytes(block) for block in cache.get_cache(key(number)).data] == data[number]
 
     def is_stored(numbers):
-        return all([copy.node for copy in cache.describe(key(number)).copies] == ["cold"] for number in numbers)
+        return all(
+            [copy.node for copy in cache.describe(key(number)).copies] == ["cold"]
+            for number in numbers
+        )
 
     def is_reported():
         read(range(4, 12))  # twice the DRAM, so most come from the SSD

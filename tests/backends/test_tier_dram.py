@@ -97,7 +97,10 @@ def test_a_slab_without_slots_is_refused() -> None:
     expect(TierRefused, DramTier, 0)
 
 
-@pytest.mark.parametrize("runs", [((0, 4),), ((3, 1), (0, 3)), ((1, 2), (5, 1), (3, 1)), ((7, 1), (5, 1), (3, 1), (1, 1))])
+@pytest.mark.parametrize(
+    "runs",
+    [((0, 4),), ((3, 1), (0, 3)), ((1, 2), (5, 1), (3, 1)), ((7, 1), (5, 1), (3, 1), (1, 1))],
+)
 def test_blocks_lie_in_any_slots(runs: Runs) -> None:
     """One after the other, each from the beginning of a slot, together or in pieces."""
     tier, one = DramTier(8), make_sample(1, (5_000, 100, 4_096), tier=Tier.DRAM)
@@ -129,7 +132,7 @@ def test_phantom_bytes_have_the_same_manifest_as_real_ones() -> None:
     assert tier.copies() == ()
 
 
-# ---- checksums -----------------------------------------------------------------------------------------------
+# ---- checksums
 
 
 def test_checksums_fit_63_bits_and_differ_by_algorithm() -> None:
@@ -152,8 +155,14 @@ def test_a_missing_library_is_one_sentence(monkeypatch: pytest.MonkeyPatch) -> N
     sums.checksum("crc32")
 
 
-@given(st.lists(st.integers(0, 50), max_size=30), st.lists(st.integers(0, 100), max_size=60), st.integers(1, 200))
-def test_runs_keep_the_order_and_the_bound(sizes: list[int], picks: list[int], bytes_max: int) -> None:
+@given(
+    st.lists(st.integers(0, 50), max_size=30),
+    st.lists(st.integers(0, 100), max_size=60),
+    st.integers(1, 200),
+)
+def test_runs_keep_the_order_and_the_bound(
+    sizes: list[int], picks: list[int], bytes_max: int
+) -> None:
     blocks = [pick % len(sizes) for pick in picks] if sizes else []
     cut = list(runs(sizes, blocks, bytes_max))
     assert [block for run in cut for block in run] == blocks
@@ -173,4 +182,9 @@ def test_copies_can_be_sent_from_where_they_are() -> None:
         assert unpack_part(memoryview(owned(shot))) == (1, 7, b"".join(frame))
         return isinstance(shot, memoryview)
 
-    assert [is_sent_in_place(frame) for frame in (data[::-1], data[:2], data, data)] == [False, False, True, False]
+    assert [is_sent_in_place(frame) for frame in (data[::-1], data[:2], data, data)] == [
+        False,
+        False,
+        True,
+        False,
+    ]

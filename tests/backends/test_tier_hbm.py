@@ -1,4 +1,6 @@
-"""The HBM tier on the CPU (`make gpu`: on a device): the laws of all tiers, late copies, a device that never signals."""
+"""The HBM tier on the CPU (`make gpu`: on a device): the laws of all tiers, late copies, a device
+that never signals.
+"""
 
 from __future__ import annotations
 
@@ -15,15 +17,15 @@ import torch
 
 from pinfold.backends.tier import ByteTier, TierCorrupt, TierFull, TierIo, TierLost
 from pinfold.backends.tiers import hbm
-from pinfold.backends.tiers.bytework import ThreadedByteWork
+from pinfold.backends.tiers.executor import ThreadedByteWork
 from pinfold.backends.tiers.hbm import AtOnce, HbmTier
 from pinfold.core.effects import ReleaseInstance, StoreBlocks
 from pinfold.core.events import BlocksStored, InstanceReleased, WorkFailed
 from pinfold.core.ids import Tier
 from pinfold.testing.samples import Sample, make_sample
 from pinfold.testing.tiers import TierConformance, expect
-from tests.bytework_world import settle
-from tests.running import until
+from tests.support.executor_harness import settle
+from tests.support.processes import until
 
 DEVICE = os.environ.get("PINFOLD_DEVICE", "cpu")
 
@@ -61,9 +63,14 @@ def sample(number: int) -> Sample:
     return make_sample(number, (100, 60), slots=(2 * number, 2 * number + 1), tier=Tier.HBM)
 
 
-def test_blocks_larger_than_pinned_memory_go_through_in_parts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_blocks_larger_than_pinned_memory_go_through_in_parts(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(hbm, "STAGING_BYTES", 5_000)
-    tier, one = HbmTier(16, DEVICE), make_sample(1, (20_000, 7, 9_000), slots=(9, 1, 2, 3, 4, 0, 12, 11, 10), tier=Tier.HBM)
+    tier, one = (
+        HbmTier(16, DEVICE),
+        make_sample(1, (20_000, 7, 9_000), slots=(9, 1, 2, 3, 4, 0, 12, 11, 10), tier=Tier.HBM),
+    )
     TierConformance.put(tier, one)
     TierConformance.assert_readable(tier, one)
 
@@ -97,14 +104,18 @@ def test_a_device_that_never_signals_is_lost_with_all_that_it_had() -> None:
     (failed,) = settle(work, 1)
     assert isinstance(failed, WorkFailed)
     work.close()
-    assert "copy timed out after 0.05 s" in str(expect(TierLost, tier.load, one.instance, one.spec, (0,)))
+    assert "copy timed out after 0.05 s" in str(
+        expect(TierLost, tier.load, one.instance, one.spec, (0,))
+    )
     assert told == ["a device copy timed out after 0.05 s"], "once"
     tier.close()
     engine.held = False
     assert engine.query(), "what the late copy touches is still there"
 
 
-def test_a_tier_that_does_not_wait_for_its_device_is_found_out(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_tier_that_does_not_wait_for_its_device_is_found_out(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(HbmTier, "_await", lambda *_: None)
     with pytest.raises(TierCorrupt):
         test_a_device_that_never_signals_is_lost_with_all_that_it_had()
@@ -118,13 +129,17 @@ def test_no_room_and_no_device_are_said(monkeypatch: pytest.MonkeyPatch) -> None
         raise torch.OutOfMemoryError("CUDA out of memory.\nMore lines")
 
     monkeypatch.setattr(hbm.torch, "zeros", full)
-    assert str(expect(TierFull, HbmTier, 1, "cpu")) == "cannot allocate 4096 bytes on cpu: CUDA out of memory."
+    assert (
+        str(expect(TierFull, HbmTier, 1, "cpu"))
+        == "cannot allocate 4096 bytes on cpu: CUDA out of memory."
+    )
 
 
 def test_both_directions_and_many_threads_at_once() -> None:
     tier = HbmTier(64, DEVICE)
     samples = [
-        make_sample(first, (3_000, 5_000), slots=(first, first + 2, first + 1), tier=Tier.HBM) for first in range(0, 48, 3)
+        make_sample(first, (3_000, 5_000), slots=(first, first + 2, first + 1), tier=Tier.HBM)
+        for first in range(0, 48, 3)
     ]
     wrong: list[BaseException] = []
 

@@ -8,7 +8,7 @@ import pytest
 
 from pinfold.backends.tier import FolderTier
 from pinfold.backends.tiers.ssd import SsdTier
-from pinfold.testing.bad_tiers import BAD_TIERS, BadTier, MemoryTierKit, SsdTierKit
+from pinfold.testing.faulty_tiers import BAD_TIERS, BadTier, MemoryTierKit, SsdTierKit
 from pinfold.testing.tiers import FolderTierConformance, kit_tests, run_kit
 
 
@@ -44,6 +44,18 @@ def test_under_pytest_a_failure_of_the_kit_shows_what_it_has_seen(tmp_path: Path
         "class Forgetful(MemoryTier):\n    def copies(self, sought=()): return ()\n"
         "class TestMine(MemoryTierKit):\n    make = Forgetful\n"
     )
-    command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-k", "test_copies_names_all", str(tmp_path)]
-    ran = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False)
+    command = [
+        sys.executable,
+        "-m",
+        "pytest",
+        "-q",
+        "-p",
+        "no:cacheprovider",
+        "-k",
+        "test_copies_names_all",
+        str(tmp_path),
+    ]
+    ran = subprocess.run(
+        command, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False
+    )
     assert "assert [] == [1, 2, 3]" in ran.stdout, ran.stdout + ran.stderr

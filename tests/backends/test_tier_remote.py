@@ -16,7 +16,11 @@ from pinfold.testing.disk import RecordingFiles
 from pinfold.testing.samples import make_sample
 from pinfold.testing.tiers import FileTierConformance, TierConformance, expect
 
-put, write, assert_readable = TierConformance.put, TierConformance.write, TierConformance.assert_readable
+put, write, assert_readable = (
+    TierConformance.put,
+    TierConformance.write,
+    TierConformance.assert_readable,
+)
 
 
 class TestRemoteDirectoryStore(FileTierConformance):
@@ -47,11 +51,15 @@ def test_what_one_node_publishes_another_reads_and_a_third_deletes(tmp_path: Pat
 
 
 def test_what_a_dead_writer_left_is_named_and_can_be_released(tmp_path: Path) -> None:
-    writer, steward = RemoteDirectoryStore(tmp_path / "store"), RemoteDirectoryStore(tmp_path / "store")
+    writer, steward = (
+        RemoteDirectoryStore(tmp_path / "store"),
+        RemoteDirectoryStore(tmp_path / "store"),
+    )
     one = make_sample(1)
     write(writer, one, (0,))
     writer.close()
-    assert RemoteDirectoryStore(tmp_path / "store").copies() == (one.copy,)  # opening deletes nothing
+    # Opening deletes nothing.
+    assert RemoteDirectoryStore(tmp_path / "store").copies() == (one.copy,)
     assert steward.scan().found == ()
     steward.release(one.instance)
     assert steward.copies() == ()
@@ -76,7 +84,10 @@ def test_a_steward_neither_names_nor_releases_what_another_version_has_published
 
 
 def test_a_writer_whose_object_was_deleted_cannot_publish_it(tmp_path: Path) -> None:
-    writer, steward = RemoteDirectoryStore(tmp_path / "store"), RemoteDirectoryStore(tmp_path / "store")
+    writer, steward = (
+        RemoteDirectoryStore(tmp_path / "store"),
+        RemoteDirectoryStore(tmp_path / "store"),
+    )
     one = make_sample(1)
     write(writer, one)
     steward.release(one.instance)
@@ -158,7 +169,9 @@ def test_several_processes_write_read_list_and_delete_at_once(tmp_path: Path) ->
         assert child.returncode == 0, err
         assert int(out) >= 20
     store = RemoteDirectoryStore(tmp_path / "store")
-    expected = [number for first in (100, 200, 300) for number in range(first, first + 30) if number % 3]
+    expected = [
+        number for first in (100, 200, 300) for number in range(first, first + 30) if number % 3
+    ]
     assert [found.copy.revision for found in store.scan().found] == expected
     for number in expected:
         store.release(Instance(CopyId(0, number, 0), Tier.REMOTE_SSD))

@@ -17,11 +17,15 @@ from pinfold.backends.tiers.files import Files
 from pinfold.backends.tiers.filetier import parse_name, published_name
 from pinfold.backends.tiers.ssd import SsdTier
 from pinfold.core.ids import CopyId, manifest_hash
-from pinfold.testing.bad_tiers import SsdTierKit
+from pinfold.testing.faulty_tiers import SsdTierKit
 from pinfold.testing.samples import make_sample
 from pinfold.testing.tiers import TierConformance, expect
 
-put, write, assert_readable = TierConformance.put, TierConformance.write, TierConformance.assert_readable
+put, write, assert_readable = (
+    TierConformance.put,
+    TierConformance.write,
+    TierConformance.assert_readable,
+)
 
 
 class TestSsdTier(SsdTierKit):
@@ -32,16 +36,21 @@ class TestSsdTierWithXxh3(SsdTierKit):
     checksum = "xxh3"
 
 
-# ---- the format ----------------------------------------------------------------------------------------------
+# ---- the format
 
 
 def test_the_format_is_the_one_that_version_2_names() -> None:
-    """If this fails, a file written yesterday can't be read today: raise VERSION, and say what becomes of old files."""
+    """If this fails, a file written yesterday can't be read today: raise VERSION, and say what
+    becomes of old files.
+    """
     one = make_sample(7)
     header = blockfile.encode(one.copy, one.spec, one.checksums, one.manifest)
     assert len(header) == 4096
     assert header.startswith(b"pinfold\n\x02\x00")
-    assert hashlib.sha256(header).hexdigest() == "366419030c69125072d3659fb14026c25f48ebabcc8846152978e9c89eacab67"
+    assert (
+        hashlib.sha256(header).hexdigest()
+        == "366419030c69125072d3659fb14026c25f48ebabcc8846152978e9c89eacab67"
+    )
 
 
 def test_a_header_comes_back_as_it_was(tmp_path: Path) -> None:
@@ -62,7 +71,14 @@ def test_a_header_comes_back_as_it_was(tmp_path: Path) -> None:
 def test_names_are_copy_ids_and_nothing_else() -> None:
     assert parse_name("c0.12.3.blocks") == (CopyId(0, 12, 3), True)
     assert parse_name("c0.12.3.part") == (CopyId(0, 12, 3), False)
-    for stranger in ("c0.12.3", "c0.12.blocks", "c00.12.3.blocks", "c0.12.3.blocks~", "xc0.1.1.part", "c-1.-1.-1.part"):
+    for stranger in (
+        "c0.12.3",
+        "c0.12.blocks",
+        "c00.12.3.blocks",
+        "c0.12.3.blocks~",
+        "xc0.1.1.part",
+        "c-1.-1.-1.part",
+    ):
         assert parse_name(stranger) is None
 
 
@@ -111,7 +127,9 @@ def test_another_format_version_is_refused_with_a_sentence_and_kept(tmp_path: Pa
     path.write_bytes(raw)
     tier = SsdTier(tmp_path / "t")
     report = tier.scan()
-    assert [each.sentence for each in report.refused] == ["c0.1.0.blocks has format version 9; this pinfold reads version 2"]
+    assert [each.sentence for each in report.refused] == [
+        "c0.1.0.blocks has format version 9; this pinfold reads version 2"
+    ]
     assert (report.found, report.damaged) == ((), ())
     expect(TierRefused, tier.load, one.instance, one.spec, (0,))
     assert path.read_bytes() == raw
@@ -131,7 +149,7 @@ def test_another_copys_file_under_this_name_is_not_read(tmp_path: Path) -> None:
     tier.close()
 
 
-# ---- room and failures ---------------------------------------------------------------------------------------
+# ---- room and failures
 
 
 def test_room_is_counted_over_the_life_of_the_directory(tmp_path: Path) -> None:
@@ -212,7 +230,9 @@ def test_what_was_given_up_or_refused_leaves_neither_a_file_nor_a_descriptor(
     tier.close()
 
 
-def test_after_a_failed_fsync_a_second_one_is_not_believed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_after_a_failed_fsync_a_second_one_is_not_believed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     tier, one = SsdTier(tmp_path / "t"), make_sample(1)
     write(tier, one)
     fsync, calls = os.fsync, []
@@ -225,12 +245,16 @@ def test_after_a_failed_fsync_a_second_one_is_not_believed(tmp_path: Path, monke
 
     monkeypatch.setattr(os, "fsync", failing)
     assert not expect(TierIo, tier.verify, one.instance, one.spec, one.manifest).definite
-    assert "can no longer be published" in str(expect(TierIo, tier.verify, one.instance, one.spec, one.manifest))
+    assert "can no longer be published" in str(
+        expect(TierIo, tier.verify, one.instance, one.spec, one.manifest)
+    )
     assert len(calls) == 1
     tier.close()
 
 
-def test_a_name_that_may_not_be_durable_is_taken_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_name_that_may_not_be_durable_is_taken_back(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     tier, one = SsdTier(tmp_path / "t"), make_sample(1)
     write(tier, one)
 
@@ -244,7 +268,9 @@ def test_a_name_that_may_not_be_durable_is_taken_back(tmp_path: Path, monkeypatc
     tier.close()
 
 
-def test_short_reads_and_writes_are_carried_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_short_reads_and_writes_are_carried_on(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     pread, pwritev = os.pread, os.pwritev
     monkeypatch.setattr(os, "pread", lambda fd, count, at: pread(fd, min(count, 37), at))
     monkeypatch.setattr(os, "pwritev", lambda fd, views, at: pwritev(fd, [views[0][:53]], at))
@@ -254,7 +280,9 @@ def test_short_reads_and_writes_are_carried_on(tmp_path: Path, monkeypatch: pyte
     tier.close()
 
 
-def test_a_file_system_without_allocation_is_served_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_file_system_without_allocation_is_served_too(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def unsupported(*_: object) -> None:
         raise OSError(errno.EOPNOTSUPP, "no")
 
@@ -305,7 +333,7 @@ def test_a_group_of_no_blocks_is_kept_too(tmp_path: Path) -> None:
     tier.close()
 
 
-# ---- the process dies ----------------------------------------------------------------------------------------
+# ---- the process dies
 
 CHILD = """
 import os, signal, sys
@@ -362,5 +390,6 @@ def test_a_process_killed_at_any_step_leaves_whole_copies_or_none(tmp_path: Path
         outcomes.append((len(report.found), report.removed))
         tier.close()
     tier.close()
-    # create, 4 writes, read back, header, sync, rename: a part file, once it is there; then the sync of the directory
+    # create, 4 writes, read back, header, sync, rename: a part file, once it is there; then the
+    # sync of the directory
     assert outcomes == [(1, ())] + [(1, ("c0.2.0.part",))] * 8 + [(2, ())]

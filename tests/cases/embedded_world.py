@@ -1,4 +1,6 @@
-"""A cluster of the shipped machines in one process, with bytes, for cases that need all three kinds of machine."""
+"""A cluster of the shipped machines in one process, with bytes, for cases that need all three kinds
+of machine.
+"""
 
 from __future__ import annotations
 
@@ -35,11 +37,15 @@ def content(name: str, block: int) -> bytes:
 
 def put_of(name: str, blocks: int = 2, **more: Any) -> PutGroup:
     data = tuple(content(name, block) for block in range(blocks))
-    return PutGroup(spec_of(name, blocks), tuple(zlib.crc32(buffer) for buffer in data), data, **more)
+    return PutGroup(
+        spec_of(name, blocks), tuple(zlib.crc32(buffer) for buffer in data), data, **more
+    )
 
 
 class Cluster(EmbeddedCluster):
-    """Nodes with one DRAM tier of `slots` each (or `tiers`), a store of `stores` slots, and a client `client/a`."""
+    """Nodes with one DRAM tier of `slots` each (or `tiers`), a store of `stores` slots, and a
+    client `client/a`.
+    """
 
     def __init__(self, *nodes: str, slots: int = 16, stores: int = 0, **more: Any) -> None:
         specs = (StoreSpec(STORE, stores),) if stores else ()
@@ -56,10 +62,12 @@ class Cluster(EmbeddedCluster):
 
     def client(self, name: str, **more: Any) -> str:
         peer = Peer(f"client/{name}")
-        self.add_client(ClientConfig(peer, (DIRECTORY,), f"boot-{name}", seed=len(self.members), **more))
+        self.add_client(
+            ClientConfig(peer, (DIRECTORY,), f"boot-{name}", seed=len(self.members), **more)
+        )
         return peer
 
-    # ---- asking ----------------------------------------------------------------------------------------------
+    # ---- asking
 
     def do(self, body: Any, client: str = "client/a", timeout_ms: int = 5_000) -> Any:
         """One command: the directory's answer, or the refusal's reason."""
@@ -73,7 +81,7 @@ class Cluster(EmbeddedCluster):
         return reply.value
 
     def get(self, name: str, client: str = "client/a", timeout_ms: int = 5_000, **more: Any) -> str:
-        """"" and every byte is right, or the reason of the failure."""
+        """ "" and every byte is right, or the reason of the failure."""
         return self.judge(name, self.call(client, GetGroup(id_of(name), **more), timeout_ms))
 
     def judge(self, name: str, reply: Done | Failed) -> str:
@@ -81,7 +89,9 @@ class Cluster(EmbeddedCluster):
             return reply.refusal.reason
         got = reply.value
         assert isinstance(got, GotGroup)
-        assert [bytes(block) for block in got.data] == [content(name, block) for block in got.blocks]
+        assert [bytes(block) for block in got.data] == [
+            content(name, block) for block in got.blocks
+        ]
         return ""
 
     def begin(self, client: str, call: Any, op: Any, timeout_ms: int = 5_000) -> None:
@@ -94,10 +104,12 @@ class Cluster(EmbeddedCluster):
         assert len(found) <= 1, f"call {call} was answered {len(found)} times"
         return found[0] if found else None
 
-    # ---- looking ---------------------------------------------------------------------------------------------
+    # ---- looking
 
     def used(self, place: str = "n1") -> int:
-        """Slots that the directory counts; a node's own count must be the same (call it at rest)."""
+        """Slots that the directory counts; a node's own count must be the same (call it at
+        rest).
+        """
         if f"node/{place}" in self.members:
             own = sum(slots.used for slots in self.node(place).state.slots.values())
             assert own == self.state.used.get(NodeName(place), 0), (place, own)
@@ -116,7 +128,9 @@ class Cluster(EmbeddedCluster):
         return machine
 
     def rest(self, ms: int = 3_000) -> None:
-        """Time passes; then directory, nodes and clients agree, nothing is held, nothing is on its way."""
+        """Time passes; then directory, nodes and clients agree, nothing is held, nothing is on its
+        way.
+        """
         self.advance(ms)
         self.check()
         assert self.findings() == []

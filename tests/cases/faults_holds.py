@@ -6,15 +6,16 @@ from typing import Any
 
 import pytest
 
-from pinfold.core import directory
 from pinfold.core.answers import EvictAccepted, Released, RequestReleased
-from pinfold.core.client import steps as client_steps
+from pinfold.core.client import call_lifecycle as client_steps
 from pinfold.core.commands import Batch, Evict
-from pinfold.core.directory import creating, holds, ledger, table
-from pinfold.core.directory.ledger import change, read_off
-from pinfold.core.directory.rows import NOWHERE
+from pinfold.core.directory import machine as directory
+from pinfold.core.directory.handlers import creation
+from pinfold.core.directory.records import holds, ledger, table
+from pinfold.core.directory.records.ledger import change, read_off
+from pinfold.core.directory.records.table import On
+from pinfold.core.directory.records.transitions import NOWHERE
 from pinfold.core.directory.state import Copy
-from pinfold.core.directory.table import On
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import GroupId
 from tests.cases.switches import wrapped
@@ -26,7 +27,9 @@ READ_AFTER_THE_PIN = 3
 def only_what_was_read(patch: pytest.MonkeyPatch) -> None:
     def release_request(turn: Any, session: Any, request: str) -> RequestReleased:
         state, owner = turn.state, holds.owner_of(turn.state, session)
-        found = [hold for hold in holds.each(state) if (hold.owner, hold.request) == (owner, request)]
+        found = [
+            hold for hold in holds.each(state) if (hold.owner, hold.request) == (owner, request)
+        ]
         read = [hold for hold in found if state.access[hold.group][2] >= READ_AFTER_THE_PIN]
         for hold in read:
             holds.release(turn, session, hold.id, hold.kind)
@@ -71,12 +74,23 @@ def record_before_hold(patch: pytest.MonkeyPatch) -> None:
             patch.setitem(
                 table.TABLE,
                 (state, on, role),
-                table.Row(row.state, on, row.role, (*row.to, state), row.checks, body, row.others, row.effects),
+                table.Row(
+                    row.state,
+                    on,
+                    row.role,
+                    (*row.to, state),
+                    row.checks,
+                    body,
+                    row.others,
+                    row.effects,
+                ),
             )
 
 
 def free_whenever_freeing(patch: pytest.MonkeyPatch) -> None:
-    """A copy is ordered to go at each change that leaves it FREEING, not at the one that makes it so."""
+    """A copy is ordered to go at each change that leaves it FREEING, not at the one that makes it
+    so.
+    """
 
     def again(changed: Any, turn: Any, was: Copy, copy: Copy) -> None:
         changed(turn, was, copy)
@@ -113,7 +127,7 @@ def put_without_a_hold(patch: pytest.MonkeyPatch) -> None:
             holds.drop(turn, turn.state.holds[hold])
         return answer
 
-    wrapped(patch, creating._reserve, reserve)
+    wrapped(patch, creation._reserve, reserve)
 
 
 def release_from_reading_only(patch: pytest.MonkeyPatch) -> None:

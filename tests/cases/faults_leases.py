@@ -6,10 +6,13 @@ from typing import Any
 
 import pytest
 
-from pinfold.core import directory, effects, events, node, orders, reports
+from pinfold.core import effects, events, node, orders, reports
 from pinfold.core.client import get as client_get
 from pinfold.core.client.calls import Done, GotGroup
-from pinfold.core.directory import Directory, leases, ledger, membership
+from pinfold.core.directory import Directory
+from pinfold.core.directory import machine as directory
+from pinfold.core.directory.handlers import membership
+from pinfold.core.directory.records import leases, ledger
 from pinfold.core.evolve import evolve
 from pinfold.core.node import guards
 from pinfold.core.node import io as node_io
@@ -39,7 +42,9 @@ def starts_forget_what_starts_have_given(patch: pytest.MonkeyPatch) -> None:
 
 
 def time_of_waits_is_not_kept(patch: pytest.MonkeyPatch) -> None:
-    """The checkpoint is lost: time that only a dead holder's lease counts by dies with the directory."""
+    """The checkpoint is lost: time that only a dead holder's lease counts by dies with the
+    directory.
+    """
     everywhere(patch, leases.must_save, lambda turn: False)
 
 
@@ -52,13 +57,21 @@ def checked_before_the_copy_only(patch: pytest.MonkeyPatch) -> None:
         whole(turn, work, evolve(event, checksums=believed))
 
     kind, whole = node.DONE[events.BlocksLoaded]
-    patch.setitem(node.DONE, events.BlocksLoaded, (kind, lambda turn, work, event: blocks_loaded(whole, turn, work, event)))
+    patch.setitem(
+        node.DONE,
+        events.BlocksLoaded,
+        (kind, lambda turn, work, event: blocks_loaded(whole, turn, work, event)),
+    )
     assert whole is node_io.blocks_loaded
 
 
 def one_way_is_not_checked(patch: pytest.MonkeyPatch) -> None:
     """A guard for mapped memory asks for nothing."""
-    patch.setattr(guards, "why_unreadable", lambda copy: ("", "") if copy is not None else ("StaleCopy", "copy_known"))
+    patch.setattr(
+        guards,
+        "why_unreadable",
+        lambda copy: ("", "") if copy is not None else ("StaleCopy", "copy_known"),
+    )
 
 
 def stale_is_a_success(patch: pytest.MonkeyPatch) -> None:
@@ -92,7 +105,9 @@ def recovery_sweeps(patch: pytest.MonkeyPatch) -> None:
 
     def load(tables: Any) -> Any:
         held = {hold.group for hold in tables.get(effects.HOLDS, {}).values()}
-        groups = {key: record for key, record in tables.get(effects.GROUPS, {}).items() if key in held}
+        groups = {
+            key: record for key, record in tables.get(effects.GROUPS, {}).items() if key in held
+        }
         return whole({**tables, effects.GROUPS: groups})
 
     whole = Directory.load
@@ -100,7 +115,9 @@ def recovery_sweeps(patch: pytest.MonkeyPatch) -> None:
 
 
 def the_last_word_has_the_name(patch: pytest.MonkeyPatch) -> None:
-    """A registration replaces another boot, though that one may live, and without saying that it means to."""
+    """A registration replaces another boot, though that one may live, and without saying that it
+    means to.
+    """
 
     def register(turn: Any, event: Any) -> None:
         known = turn.state.nodes.get(event.node)
@@ -111,5 +128,3 @@ def the_last_word_has_the_name(patch: pytest.MonkeyPatch) -> None:
         membership.register(turn, event)
 
     patch.setitem(directory._HANDLERS, reports.Register, register)
-
-

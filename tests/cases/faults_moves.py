@@ -6,9 +6,11 @@ from typing import Any
 
 import pytest
 
-from pinfold.core import commands, directory, effects
-from pinfold.core.directory import ledger, moving, pinning
-from pinfold.core.directory.ledger import NO_COPIES, copy_in
+from pinfold.core import commands, effects
+from pinfold.core.directory import machine as directory
+from pinfold.core.directory.handlers import pinning
+from pinfold.core.directory.records import ledger, migration
+from pinfold.core.directory.records.ledger import NO_COPIES, copy_in
 from pinfold.core.ids import NO_COPY, Role
 from tests.cases.switches import everywhere, wrapped
 
@@ -33,7 +35,7 @@ def no_second_pull(patch: pytest.MonkeyPatch) -> None:
     def already_there(turn: Any, group: Any, target: Any) -> Any:
         return [copy for copy in turn.state.copies.get(group.id, NO_COPIES) if copy.node == target]
 
-    everywhere(patch, moving.already_there, already_there)
+    everywhere(patch, migration.already_there, already_there)
 
 
 def retired_for_good(patch: pytest.MonkeyPatch) -> None:
@@ -57,4 +59,4 @@ def commit_at_the_target_only(patch: pytest.MonkeyPatch) -> None:
         turn.persist[:] = [write for write in turn.persist if write[0] != effects.GROUPS]
         return answer
 
-    wrapped(patch, moving.done, done)
+    wrapped(patch, migration.done, done)

@@ -6,22 +6,26 @@ from typing import Any
 
 import pytest
 
-from pinfold.backends.tiers.bytework import ThreadedByteWork
+from pinfold.backends.tiers.executor import ThreadedByteWork
 from pinfold.backends.tiers.ssd import SsdTier
 from pinfold.core import events, node, orders, requests
 from pinfold.core.evolve import evolve
-from pinfold.core.node import freeing, guards, jobs, tiers
+from pinfold.core.node import copy_jobs, freeing, guards, tiering
 from pinfold.core.node import io as node_io
 from pinfold.core.node.allocator import count_of, give
+from pinfold.core.node.context import Turn
 from pinfold.core.node.state import Stage, place_of
-from pinfold.core.node.turn import Turn
 from tests.cases.switches import everywhere, wrapped, wrapped_method
 
 
-def wrapped_entry(patch: pytest.MonkeyPatch, kinds: dict[type, Any], kind: type, around: Any) -> None:
+def wrapped_entry(
+    patch: pytest.MonkeyPatch, kinds: dict[type, Any], kind: type, around: Any
+) -> None:
     """`around(handler, ...)` in place of the handler of a completion."""
     work_kind, whole = kinds[kind]
-    patch.setitem(kinds, kind, (work_kind, lambda turn, work, event: around(whole, turn, work, event)))
+    patch.setitem(
+        kinds, kind, (work_kind, lambda turn, work, event: around(whole, turn, work, event))
+    )
 
 
 def reference_in_the_codec(patch: pytest.MonkeyPatch) -> None:
@@ -31,11 +35,11 @@ def reference_in_the_codec(patch: pytest.MonkeyPatch) -> None:
             turn.count_guard(copy.id, source.instance.tier, 1)
         return begun
 
-    wrapped(patch, tiers._start, start)
+    wrapped(patch, tiering._start, start)
 
 
 def no_cleanup_on_failure(patch: pytest.MonkeyPatch) -> None:
-    everywhere(patch, tiers._give_up, lambda turn, copy, target: None)
+    everywhere(patch, tiering._give_up, lambda turn, copy, target: None)
 
 
 def freed_again(patch: pytest.MonkeyPatch) -> None:
@@ -50,7 +54,9 @@ def freed_again(patch: pytest.MonkeyPatch) -> None:
     def take_free(turn: Any, order: Any, body: Any) -> None:
         if body.copy in gone and body.copy not in turn.state.copies:
             tier, slots = gone[body.copy]
-            turn.state.slots[tier] = evolve(turn.state.slots[tier], used=turn.state.slots[tier].used - count_of(slots))
+            turn.state.slots[tier] = evolve(
+                turn.state.slots[tier], used=turn.state.slots[tier].used - count_of(slots)
+            )
         freeing.take_free(turn, order, body)
 
     wrapped_entry(patch, node.DONE, events.InstanceReleased, released)
@@ -70,7 +76,7 @@ def source_let_go_at_once(patch: pytest.MonkeyPatch) -> None:
             turn.count_guard(copy.id, tier, 1)
         return begun
 
-    wrapped(patch, tiers._start, start)
+    wrapped(patch, tiering._start, start)
 
 
 def freed_under_the_last_guard(patch: pytest.MonkeyPatch) -> None:
@@ -79,7 +85,10 @@ def freed_under_the_last_guard(patch: pytest.MonkeyPatch) -> None:
     def settle(whole: Any, turn: Any, copy_id: Any) -> None:
         copy = turn.state.copies.get(copy_id)
         for place in copy.places if copy is not None else ():
-            if place.stage is Stage.RETIRING and turn.state.touched.get((copy_id, place.instance.tier)) == 1:
+            if (
+                place.stage is Stage.RETIRING
+                and turn.state.touched.get((copy_id, place.instance.tier)) == 1
+            ):
                 turn.set_place(copy, evolve(place, stage=Stage.RELEASING))
                 freeing.release(turn, copy_id, place.instance)
         whole(turn, copy_id)
@@ -105,16 +114,16 @@ def deadline_forgets_only(patch: pytest.MonkeyPatch) -> None:
                 freeing.end_job(turn, job.copy)
         whole(turn)
 
-    wrapped(patch, jobs.drive_jobs, drive_jobs)
+    wrapped(patch, copy_jobs.drive_jobs, drive_jobs)
 
 
 def every_end_is_done(patch: pytest.MonkeyPatch) -> None:
     """The source's no ends the job as a success."""
 
     def peer_refused(turn: Any, event: Any) -> None:
-        job = jobs._job_of(turn, event.token, event.copy)
+        job = copy_jobs._job_of(turn, event.token, event.copy)
         if job is not None:
-            jobs._done(turn, job)
+            copy_jobs._done(turn, job)
 
     patch.setitem(node.HANDLERS, requests.NodeRefused, peer_refused)
 
@@ -125,10 +134,14 @@ def slots_back_at_abort(patch: pytest.MonkeyPatch) -> None:
         copy = turn.state.copies.get(request.copy)
         if copy is not None and copy.failed:
             place = copy.places[0]
-            turn.state.slots[place.instance.tier] = give(turn.state.slots[place.instance.tier], place.slots)
+            turn.state.slots[place.instance.tier] = give(
+                turn.state.slots[place.instance.tier], place.slots
+            )
 
     whole = node.HANDLERS[requests.AbortWrite]
-    patch.setitem(node.HANDLERS, requests.AbortWrite, lambda turn, request: abort(whole, turn, request))
+    patch.setitem(
+        node.HANDLERS, requests.AbortWrite, lambda turn, request: abort(whole, turn, request)
+    )
 
 
 def peers_by_name(patch: pytest.MonkeyPatch) -> None:
@@ -136,7 +149,9 @@ def peers_by_name(patch: pytest.MonkeyPatch) -> None:
 
     def peer_gone(turn: Any, event: Any) -> None:
         owner = f"peer:{event.node}/"
-        for guard in [guard for guard in turn.state.guards.values() if guard.owner.startswith(owner)]:
+        for guard in [
+            guard for guard in turn.state.guards.values() if guard.owner.startswith(owner)
+        ]:
             guards.end_guard(turn, guard)
 
     patch.setitem(node.HANDLERS, orders.PeerGone, peer_gone)
@@ -179,6 +194,6 @@ def room_without_bytes(patch: pytest.MonkeyPatch) -> None:
         job = turn.state.jobs.get(work.copy)
         if job is not None:
             node_io.become_verified(turn, turn.state.copies[work.copy], job.manifest)
-            jobs._done(turn, job)
+            copy_jobs._done(turn, job)
 
-    everywhere(patch, jobs.fetch_failed, fetch_failed)
+    everywhere(patch, copy_jobs.fetch_failed, fetch_failed)

@@ -8,18 +8,20 @@ import pytest
 
 from pinfold.core import directory, events, node, reports
 from pinfold.core.answers import BatchAnswer, Refused
-from pinfold.core.directory import moving, reconcile, sessions, table
+from pinfold.core.directory.handlers import sessions
+from pinfold.core.directory.records import migration, table
+from pinfold.core.directory.recovery import reconcile
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import HoldId
-from pinfold.core.node import guards, jobs
-from pinfold.core.node import links as node_links
-from pinfold.core.node.turn import Turn
+from pinfold.core.node import copy_jobs, guards
+from pinfold.core.node import registration as node_links
+from pinfold.core.node.context import Turn
 from tests.cases.switches import everywhere, wrapped, wrapped_method
 
 
 def overwrite_on_retry(patch: pytest.MonkeyPatch) -> None:
     """A job that is ordered again begins again, over what it has."""
-    everywhere(patch, jobs.is_known, lambda turn, copy_id: False)
+    everywhere(patch, copy_jobs.is_known, lambda turn, copy_id: False)
 
 
 def asserts_at_completion(patch: pytest.MonkeyPatch) -> None:
@@ -27,7 +29,7 @@ def asserts_at_completion(patch: pytest.MonkeyPatch) -> None:
         assert group.state in table.MOVING, f"completion of {copy.id} in {group.state.name}"
         return whole(turn, group, copy, manifest)
 
-    wrapped(patch, moving.done, done)
+    wrapped(patch, migration.done, done)
 
 
 def loss_is_not_told(patch: pytest.MonkeyPatch) -> None:
@@ -56,13 +58,17 @@ def batch_stops_at_the_first_no(patch: pytest.MonkeyPatch) -> None:
             if answers and isinstance(answers[-1], Refused):
                 answers.append(answers[-1])
             else:
-                answers.append(directory.apply(turn, session, HoldId(first.session, first.sequence, ordinal), body))
+                answers.append(
+                    directory.apply(
+                        turn, session, HoldId(first.session, first.sequence, ordinal), body
+                    )
+                )
         return BatchAnswer(tuple(answers), turn.revision)
 
     everywhere(patch, directory.apply_batch, apply_batch)
 
 
-# ---- fencing -------------------------------------------------------------------------------------------------
+# ---- fencing
 
 
 def leases_of_waiters_are_not_checked(patch: pytest.MonkeyPatch) -> None:

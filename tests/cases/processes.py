@@ -1,4 +1,6 @@
-"""What the cases run in other processes: `python processes.py WORD [FOLDER [NUMBER]]`, one line on stdout per fact."""
+"""What the cases run in other processes: `python processes.py WORD [FOLDER [NUMBER]]`, one line on
+stdout per fact.
+"""
 
 import os
 import resource
@@ -33,7 +35,9 @@ def grow(folder: str, commits: int) -> None:
 
 
 def fork(folder: str) -> None:
-    """A child inherits the handle: it may not use it, and its end changes nothing for its parent."""
+    """A child inherits the handle: it may not use it, and its end changes nothing for its
+    parent.
+    """
     store = LmdbStore(folder, KIT_SCHEMA)
     store.commit(rows(1))
     idle = os.fork()
@@ -65,8 +69,11 @@ def hold(folder: str) -> None:
 
 
 def fill(folder: str, limit: int) -> None:
-    """Commit until the file may not grow, then with room again; say what is there after each. A file that may not grow is met
-    as on a full disk, but for what the file system says of its room: that is said here."""
+    """Commit until the file may not grow, then with room again; say what is there after each.
+
+    A file that may not grow is met as on a full disk, but for what the file system says of its
+    room: that is said here.
+    """
     store = LmdbStore(folder, KIT_SCHEMA)
     room, lmdb_database.free_bytes = lmdb_database.free_bytes, lambda folder: 0
     resource.setrlimit(resource.RLIMIT_FSIZE, (limit, resource.RLIM_INFINITY))

@@ -1,4 +1,7 @@
-"""What a mutant is, and the few ways of switching one on. The table is in `mutants.py`, the faults in the `faults_*` modules."""
+"""What a mutant is, and the few ways of switching one on.
+
+The table is in `mutants.py`, the faults in the `faults_*` modules.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ import attrs
 import pytest
 from attrs import define
 
-from pinfold.core.directory import table
+from pinfold.core.directory.records import table
 from tests.mutants.record import Switch, switched
 
 VARIABLE = "PINFOLD_CASE_MUTANT"
@@ -20,8 +23,11 @@ VARIABLE = "PINFOLD_CASE_MUTANT"
 
 @define(frozen=True)
 class Mutant:
-    """One seeded fault of case `case`. `name` begins with the case's id; `switch` does it, and undoes it.
-    `slow`: its test waits for what then never comes."""
+    """One seeded fault of case `case`.
+
+    `name` begins with the case's id; `switch` does it, and undoes it. `slow`: its test waits for
+    what then never comes.
+    """
 
     name: str
     fault: str
@@ -41,8 +47,12 @@ class Mutant:
                 yield
 
 
-def everywhere(patch: pytest.MonkeyPatch, function: Callable[..., Any], other: Callable[..., Any]) -> None:
-    """`other` in place of `function` in every module that has it under a name of its own, tests included."""
+def everywhere(
+    patch: pytest.MonkeyPatch, function: Callable[..., Any], other: Callable[..., Any]
+) -> None:
+    """`other` in place of `function` in every module that has it under a name of its own, tests
+    included.
+    """
     found = 0
     for module_name, module in list(sys.modules.items()):
         if module_name.partition(".")[0] in ("pinfold", "tests"):
@@ -64,7 +74,9 @@ def without_check(patch: pytest.MonkeyPatch, name: str, on: table.On | None = No
     assert found, f"no row has a check {name}"
 
 
-def wrapped(patch: pytest.MonkeyPatch, function: Callable[..., Any], around: Callable[..., Any]) -> None:
+def wrapped(
+    patch: pytest.MonkeyPatch, function: Callable[..., Any], around: Callable[..., Any]
+) -> None:
     """`around(function, *arguments)` in place of `function`, everywhere."""
 
     def instead(*args: Any, **named: Any) -> Any:
@@ -73,7 +85,9 @@ def wrapped(patch: pytest.MonkeyPatch, function: Callable[..., Any], around: Cal
     everywhere(patch, function, instead)
 
 
-def wrapped_method(patch: pytest.MonkeyPatch, owner: type, name: str, around: Callable[..., Any]) -> None:
+def wrapped_method(
+    patch: pytest.MonkeyPatch, owner: type, name: str, around: Callable[..., Any]
+) -> None:
     """`around(method, self, *arguments)` in place of a method."""
     method = getattr(owner, name)
 

@@ -11,17 +11,19 @@ from pinfold.core.errors import Refusal
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import HoldId, Reason, State, Tier
 from tests.cases.embedded_world import Cluster, id_of, put_of
-from tests.cases.story import fetched, freed_of, settle, slots_of, small_node, used
-from tests.directory_world import CLIENT, N1, N2, OTHER_MANIFEST, World
-from tests.directory_world import id_of as name_of
-from tests.node_world import C9, NodeWorld, content, copy_id, fetch_of, read_of
+from tests.cases.helpers import fetched, freed_of, settle, slots_of, small_node, used
+from tests.support.directory_harness import CLIENT, N1, N2, OTHER_MANIFEST, World
+from tests.support.directory_harness import id_of as name_of
+from tests.support.node_harness import C9, NodeWorld, content, copy_id, fetch_of, read_of
 
 C1, C2, C3 = copy_id(1), copy_id(2), copy_id(3)
 STAGES = ("asked", "queued", "landed", "checking", "done")
 
 
 def fetching(stage: str) -> tuple[NodeWorld, Any]:
-    """A node that fetches G into half of its slots, as far as `stage`; what has landed and was not told yet."""
+    """A node that fetches G into half of its slots, as far as `stage`; what has landed and was not
+    told yet.
+    """
     node = small_node(4)
     node.order(fetch_of("G", C1))
     landed = None
@@ -39,11 +41,14 @@ def fetching(stage: str) -> tuple[NodeWorld, Any]:
 
 
 def test_c21_cancel_abort_room_that_is_being_written_is_not_given_away_and_does_not_leak() -> None:
-    """vLLM #32255 (and sglang #24527, #32564). An abort freed blocks into which a transfer was still writing, and their next
-    owner was overwritten. The repair waited for the transfer's end, and leaked when the end had been told just before.
+    """vLLM #32255 (and sglang #24527, #32564).
 
-    In every order of {abort, last write, its end told, its end heard}: nobody gets the room before the last write, and it comes
-    back once, without waiting for a signal that has been.
+    An abort freed blocks into which a transfer was still writing, and their next owner was
+    overwritten. The repair waited for the transfer's end, and leaked when the end had been told
+    just before.
+
+    In every order of {abort, last write, its end told, its end heard}: nobody gets the room before
+    the last write, and it comes back once, without waiting for a signal that has been.
     """
     for stage in STAGES:
         node, landed = fetching(stage)
@@ -66,11 +71,14 @@ def test_c21_cancel_abort_room_that_is_being_written_is_not_given_away_and_does_
 
 
 def test_c22_cancel_abort_a_transfer_whose_end_is_never_told_is_ended_by_its_deadline() -> None:
-    """vLLM #46283 (#46289). The safe, delayed free waits for one message. When the sender has given up as well it never comes,
-    and the watchdog only forgot that it was waiting.
+    """vLLM #46283 (#46289).
 
-    Here the job's deadline says that the copy has failed; it keeps its room until the directory frees it, so that what still
-    comes lands nowhere. Where a late writer can't be ruled out, the room is quarantined first. Nothing is lost in 100 rounds.
+    The safe, delayed free waits for one message. When the sender has given up as well it never
+    comes, and the watchdog only forgot that it was waiting.
+
+    Here the job's deadline says that the copy has failed; it keeps its room until the directory
+    frees it, so that what still comes lands nowhere. Where a late writer can't be ruled out, the
+    room is quarantined first. Nothing is lost in 100 rounds.
     """
     node = small_node(4)
     for number in range(1, 101):
@@ -107,25 +115,37 @@ def test_c22_cancel_abort_a_transfer_whose_end_is_never_told_is_ended_by_its_dea
 
 
 def test_c41_cancel_abort_an_end_that_is_no_success_is_never_told_as_one() -> None:
-    """sglang #30233 (#34208). A producer rejected a request late, and its record went through the transfer queue all the same
-    with a length of one: the consumer was told "done", never got the data, and answered with somebody else's.
+    """sglang #30233 (#34208).
 
-    Here every end of a fetch but a whole, verified one is `CopyFailed`: the source's no, too few bytes, other bytes, silence.
+    A producer rejected a request late, and its record went through the transfer queue all the same
+    with a length of one: the consumer was told "done", never got the data, and answered with
+    somebody else's.
+
+    Here every end of a fetch but a whole, verified one is `CopyFailed`: the source's no, too few
+    bytes, other bytes, silence.
     """
     ends = {
         "refused": (Reason.FAILED, lambda node: node.step(refusal(node, "StaleCopy"))),
         "corrupt": (Reason.CORRUPT, lambda node: node.step(refusal(node, "Corrupt"))),
         "other bytes": (Reason.CORRUPT, lambda node: node.step(fetched(node, "X"))),
         "silence": (Reason.DEADLINE, lambda node: node.tick(5_000)),
-        "half of it": (Reason.DEADLINE, lambda node: (node.step(fetched(node, "G", 0)), node.complete_all(), node.tick(5_000))),
-        "shorter": (Reason.DEADLINE, lambda node: (node.changes_nothing(shorter(node)), node.tick(5_000))),
+        "half of it": (
+            Reason.DEADLINE,
+            lambda node: (node.step(fetched(node, "G", 0)), node.complete_all(), node.tick(5_000)),
+        ),
+        "shorter": (
+            Reason.DEADLINE,
+            lambda node: (node.changes_nothing(shorter(node)), node.tick(5_000)),
+        ),
     }
     for name, (reason, end) in ends.items():
         node = small_node(4)
         node.order(fetch_of("G", C1))
         end(node)
         node.complete_all()
-        assert [f for f in node.facts() if not isinstance(f, reports.Freed)] == [reports.CopyFailed(C1, reason)], name
+        assert [f for f in node.facts() if not isinstance(f, reports.Freed)] == [
+            reports.CopyFailed(C1, reason)
+        ], name
         node.step(read_of(C1))
         assert isinstance(node.replies[-1][1], requests.NodeRefused)
         node.order(orders.Free(C1))
@@ -137,7 +157,9 @@ def test_c41_cancel_abort_an_end_that_is_no_success_is_never_told_as_one() -> No
     waiting = c.Await(CLIENT, "w", "readable", name_of("A"), timeout_ms=5_000)
     world.step(waiting)
     told = world.failed(created.copy, Reason.CANCELLED).reply
-    assert [reply.message.answer.outcome for reply in told if isinstance(reply.message, Told)] == ["gone"]
+    assert [reply.message.answer.outcome for reply in told if isinstance(reply.message, Told)] == [
+        "gone"
+    ]
     world.sealed(created.copy)
     assert not world.is_in("A", State.LOCAL)
     world.put("B")
@@ -157,7 +179,7 @@ def shorter(node: NodeWorld) -> requests.Blocks:
     return evolve(whole, checksums=whole.checksums[:1], data=whole.data[:1])
 
 
-# ---- C108 ----------------------------------------------------------------------------------------------------
+# ---- C108
 
 
 def deliver_one(cluster: Cluster) -> bool:
@@ -208,13 +230,21 @@ def left_at(phase: int, op: Any, how: str) -> None:
 
 
 def test_c108_cancel_abort_whoever_leaves_in_whatever_phase_gives_back_what_he_had() -> None:
-    """vLLM #19223, #25067 and #41269. Whether a producer's held blocks were released depended on the phase in which the client
-    left; one phase sent no release at all, in another an abort freed what was promised to a consumer already.
+    """vLLM #19223, #25067 and #41269.
 
-    Every step of a put and of a get is a phase here: after a cancel nothing is held as soon as the messages have arrived, after
-    a death when the session's lease is over, and what had been handed over stays until it is given back, once.
+    Whether a producer's held blocks were released depended on the phase in which the client left;
+    one phase sent no release at all, in another an abort freed what was promised to a consumer
+    already.
+
+    Every step of a put and of a get is a phase here: after a cancel nothing is held as soon as the
+    messages have arrived, after a death when the session's lease is over, and what had been handed
+    over stays until it is given back, once.
     """
-    for op in (put_of("new", keep_pin=True), GetGroup(id_of("old"), keep_pin=True), GetGroup(id_of("old"))):
+    for op in (
+        put_of("new", keep_pin=True),
+        GetGroup(id_of("old"), keep_pin=True),
+        GetGroup(id_of("old")),
+    ):
         for phase in range(PHASES):
             left_at(phase, op, "cancels")
         for phase in range(0, PHASES, 3):

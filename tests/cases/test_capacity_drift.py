@@ -4,8 +4,8 @@ from collections.abc import Callable
 
 from pinfold.core import commands as c
 from pinfold.core import orders
-from pinfold.core.agreement import audit
 from pinfold.core.answers import Created, Exists, Joined, MoveAccepted, ReplicaAccepted
+from pinfold.core.audit import audit
 from pinfold.core.client.calls import CancelCall, GetGroup
 from pinfold.core.effects import CloneInstance, StoreBlocks
 from pinfold.core.ids import CopyId, NodeName, Reason, Tier
@@ -13,13 +13,13 @@ from pinfold.core.reports import CopyFailed, Freed
 from pinfold.core.requests import Read
 from tests.cases.embedded_world import Cluster, put_of
 from tests.cases.embedded_world import id_of as key_of
-from tests.cases.story import fetched, settle, small_node, used
-from tests.client_world import Script, blocks_of, pinned
-from tests.client_world import put_of as client_put
-from tests.directory_world import N1, N2, World, entry, id_of, spec_of
-from tests.node_world import NodeWorld, copy_id, fetch_of
+from tests.cases.helpers import fetched, settle, small_node, used
+from tests.support.client_harness import Script, blocks_of, pinned
+from tests.support.client_harness import put_of as client_put
+from tests.support.directory_harness import N1, N2, World, entry, id_of, spec_of
+from tests.support.node_harness import NodeWorld, copy_id, fetch_of
 
-# ---- C62: every way in which a group can leave a node ----------------------------------------------------------
+# ---- C62: every way in which a group can leave a node
 
 N1_, N2_ = NodeName("n1"), NodeName("n2")
 
@@ -100,18 +100,31 @@ def abandoned(cluster: Cluster) -> None:
 
 
 WAYS: tuple[Callable[[Cluster], None], ...] = (
-    evicted, moved_out, cleared, put_anew, found_corrupt, lost_with_its_node, given_up, moved_in_vain, replica_dropped, abandoned,
-)  # fmt: skip
+    evicted,
+    moved_out,
+    cleared,
+    put_anew,
+    found_corrupt,
+    lost_with_its_node,
+    given_up,
+    moved_in_vain,
+    replica_dropped,
+    abandoned,
+)
 
 
 def test_c62_capacity_whatever_way_a_group_leaves_by_its_room_comes_back() -> None:
-    """LMCache #4546 (#4547). Only the tier's own eviction lowered its counter; deleting, moving, clearing and removing after a
-    read left it raised, and in the end an empty disk refused everything, without an error.
+    """LMCache #4546 (#4547).
 
-    Here room follows from the list of copies, in the directory, and from the allocator, in the node: both are recounted after
-    each of ten ways of leaving, in fifty rounds, and are zero.
+    Only the tier's own eviction lowered its counter; deleting, moving, clearing and removing after
+    a read left it raised, and in the end an empty disk refused everything, without an error.
+
+    Here room follows from the list of copies, in the directory, and from the allocator, in the
+    node: both are recounted after each of ten ways of leaving, in fifty rounds, and are zero.
     """
-    cluster = Cluster("n1", "n2", slots=4, directory={"absent_limit_ms": 1_000, "backoff_ms": 0, "high": 1_000})
+    cluster = Cluster(
+        "n1", "n2", slots=4, directory={"absent_limit_ms": 1_000, "backoff_ms": 0, "high": 1_000}
+    )
     for number in range(50):
         way = WAYS[number % len(WAYS)]
         way(cluster)
@@ -123,11 +136,13 @@ def test_c62_capacity_whatever_way_a_group_leaves_by_its_room_comes_back() -> No
 
 
 def test_c63_capacity_a_group_that_is_there_reserves_nothing_when_it_is_put_again() -> None:
-    """LMCache #4655. Duplicates were suppressed only while the first write was pending; a later put of a resident key reserved
-    room again for the one file there was, and other keys were refused.
+    """LMCache #4655.
 
-    Here a create looks first: who finds it being written joins, who finds it gets a pin, and neither counts anything. The same
-    id with other sizes is another thing, and refused.
+    Duplicates were suppressed only while the first write was pending; a later put of a resident key
+    reserved room again for the one file there was, and other keys were refused.
+
+    Here a create looks first: who finds it being written joins, who finds it gets a pin, and
+    neither counts anything. The same id with other sizes is another thing, and refused.
     """
     world = World(N1, capacity=2)
     other = world.open()
@@ -155,7 +170,7 @@ def test_c63_capacity_a_group_that_is_there_reserves_nothing_when_it_is_put_agai
     assert (used(two, N1), used(two, N2)) == (1, 1)
 
 
-# ---- C65 -----------------------------------------------------------------------------------------------------
+# ---- C65
 
 STAGES = ("asked", "queued", "half", "checking", "done")
 
@@ -175,11 +190,13 @@ def fetch_as_far_as(node: NodeWorld, copy: CopyId, stage: str) -> None:
 
 
 def test_c65_capacity_each_stage_of_an_abort_lowers_the_count_of_what_is_under_way() -> None:
-    """sglang #30053. Prefetch raised a counter when a request came in, and one of several abort paths forgot to lower it; at its
-    cap the counter switched prefetch off for the life of the process.
+    """sglang #30053.
 
-    Here what is under way is counted by what is there. Jobs of a node and calls of a client are aborted in every stage, and as
-    many are admitted after as before.
+    Prefetch raised a counter when a request came in, and one of several abort paths forgot to lower
+    it; at its cap the counter switched prefetch off for the life of the process.
+
+    Here what is under way is counted by what is there. Jobs of a node and calls of a client are
+    aborted in every stage, and as many are admitted after as before.
     """
     node = small_node(40, jobs_max=len(STAGES))
     for first in (1, 11, 21):
@@ -216,12 +233,17 @@ def test_c65_capacity_each_stage_of_an_abort_lowers_the_count_of_what_is_under_w
         assert 3 not in script.replies, stage
 
 
-def test_c66_capacity_what_has_two_places_is_counted_twice_and_what_is_shared_by_name_is_not() -> None:
-    """sglang #35270. Entries that share physical pages were summed entry by entry, so that free plus evictable was more than the
-    pool; the self-check at idle then ended a healthy server.
+def test_c66_capacity_what_has_two_places_is_counted_twice_and_what_is_shared_by_name_is_not() -> (
+    None
+):
+    """sglang #35270.
 
-    Here a slot has one user at any time. A copy on its way between tiers has two places, and says so; two copies of a group are
-    two, each at its own node. An audit that finds a difference reports it, and the service repairs it and goes on.
+    Entries that share physical pages were summed entry by entry, so that free plus evictable was
+    more than the pool; the self-check at idle then ended a healthy server.
+
+    Here a slot has one user at any time. A copy on its way between tiers has two places, and says
+    so; two copies of a group are two, each at its own node. An audit that finds a difference
+    reports it, and the service repairs it and goes on.
     """
     node = NodeWorld()
     node.register()

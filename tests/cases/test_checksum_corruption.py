@@ -2,15 +2,15 @@
 
 from pathlib import Path
 
-from pinfold.backends.tiers.bytework import InlineByteWork
+from pinfold.backends.tiers.executor import InlineByteWork
 from pinfold.backends.tiers.filetier import published_name
 from pinfold.backends.tiers.ssd import SsdTier
 from pinfold.core import events, orders, reports
 from pinfold.core.effects import Instance, LoadBlocks
 from pinfold.core.ids import CopyId, Reason, Tier, manifest_hash
 from pinfold.testing import Sample, make_sample
-from tests.cases.story import fetched, small_node
-from tests.node_world import NodeWorld, copy_id, fetch_of, manifest_of, read_of
+from tests.cases.helpers import fetched, small_node
+from tests.support.node_harness import NodeWorld, copy_id, fetch_of, manifest_of, read_of
 
 C1, C2 = copy_id(1), copy_id(2)
 
@@ -27,7 +27,13 @@ def same_group_other_bytes(one: Sample, number: int) -> Sample:
     data = tuple(bytes(len(block)) for block in one.data)
     sums = tuple(zlib.crc32(block) for block in data)
     copy = CopyId(0, number, 0)
-    return Sample(Instance(copy, Tier.SSD), one.spec, data, sums, manifest_hash(one.spec.checksum, one.spec.sizes, sums))
+    return Sample(
+        Instance(copy, Tier.SSD),
+        one.spec,
+        data,
+        sums,
+        manifest_hash(one.spec.checksum, one.spec.sizes, sums),
+    )
 
 
 def flipped(path: Path, _: Path) -> None:
@@ -65,12 +71,15 @@ FAULTS = (flipped, cut_short, zeroed, emptied, of_another_version, swapped)
 
 
 def test_c74_corruption_what_is_on_disk_is_read_as_what_it_is_or_not_at_all(tmp_path: Path) -> None:
-    """LMCache #4558. Added a checksum per chunk, a fingerprint of the key and a format version to what is stored, and takes any
-    difference for a miss.
+    """LMCache #4558.
 
-    Here every bit of a file is under a checksum, and its header says whose it is, by copy id: the files of two copies of one
-    group, changed about, are both refused, although each is whole. Whatever the fault, the read is an error, in a running tier
-    and after a restart; what was not touched is read; and what is bad gives its room back.
+    Added a checksum per chunk, a fingerprint of the key and a format version to what is stored, and
+    takes any difference for a miss.
+
+    Here every bit of a file is under a checksum, and its header says whose it is, by copy id: the
+    files of two copies of one group, changed about, are both refused, although each is whole.
+    Whatever the fault, the read is an error, in a running tier and after a restart; what was not
+    touched is read; and what is bad gives its room back.
     """
     for number, fault in enumerate(FAULTS):
         folder = tmp_path / f"{number}"
@@ -102,7 +111,10 @@ def test_c74_corruption_what_is_on_disk_is_read_as_what_it_is_or_not_at_all(tmp_
             tier.release(sample.instance)
         assert tier.used_bytes == 0 < room
         kept(tier, one)
-        assert tuple(bytes(block) for block in tier.load(one.instance, one.spec, one.blocks)[1]) == one.data
+        assert (
+            tuple(bytes(block) for block in tier.load(one.instance, one.spec, one.blocks)[1])
+            == one.data
+        )
         tier.close()
 
     node = NodeWorld()

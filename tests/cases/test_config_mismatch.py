@@ -17,16 +17,21 @@ from pinfold.core.errors import PeerError
 from pinfold.core.ids import CopyId, Key, Layout, Role, State, Tier, group_id, manifest_hash
 from pinfold.testing import make_sample
 from pinfold.transport.codec import decode, encode
-from tests.cases.story import fetched, small_node
-from tests.directory_world import MANIFEST, N2, OTHER_MANIFEST, World, id_of, spec_of
-from tests.node_world import copy_id, fetch_of
+from tests.cases.helpers import fetched, small_node
+from tests.support.directory_harness import MANIFEST, N2, OTHER_MANIFEST, World, id_of, spec_of
+from tests.support.node_harness import copy_id, fetch_of
 
 C1 = copy_id(1)
 ROOT = Path(__file__).resolve().parent.parent.parent
 HALF = Layout("float16", (2, 16, 8, 128), "C")
 KEY = Key("tenant", "llama", "r1", HALF, "prefix", 4, (0, 32), (0, 8), (0, 64))
-GOLDEN = {"group": "79a1b2934fd2e8c84451abc4e9943cec", "manifest": "0c0956e83d506de58bbfa23e0c0422d5"}
-"""Of `KEY`, and of four blocks with checksums 1 to 4. Change them only together with the format versions that rest on them."""
+GOLDEN = {
+    "group": "79a1b2934fd2e8c84451abc4e9943cec",
+    "manifest": "0c0956e83d506de58bbfa23e0c0422d5",
+}
+"""Of `KEY`, and of four blocks with checksums 1 to 4. Change them only together with the format
+versions that rest on them.
+"""
 
 
 def others(key: Key) -> dict[str, Key]:
@@ -51,22 +56,30 @@ def others(key: Key) -> dict[str, Key]:
         "root": attrs.evolve(key, root="other"),
     }
     assert {*fields, "layout"} == {field.name for field in attrs.fields(Key)}
-    return fields | {f"layout.{name}": attrs.evolve(key, layout=layout) for name, layout in layouts.items()}
+    return fields | {
+        f"layout.{name}": attrs.evolve(key, layout=layout) for name, layout in layouts.items()
+    }
 
 
 def test_c100_mismatch_every_field_of_a_layout_is_part_of_what_a_group_is() -> None:
-    """vLLM #42895 (also #49230). The compatibility fingerprint left out things that matter: servers that could not understand
+    """vLLM #42895 (also #49230).
+
+    The compatibility fingerprint left out things that matter: servers that could not understand
     each other reported healthy, and then each request failed or the long ones crashed.
 
-    Here layout is identity: with any one field changed it is another group, which no move, route or manifest of the first one
-    reaches. Where the id is the same and the key is not, or a slab's slots are too small, the refusal comes before a byte does.
-    A node tells at the join what its slots hold: nothing is placed where it does not fit, and where it fits nowhere that is said.
+    Here layout is identity: with any one field changed it is another group, which no move, route or
+    manifest of the first one reaches. Where the id is the same and the key is not, or a slab's
+    slots are too small, the refusal comes before a byte does. A node tells at the join what its
+    slots hold: nothing is placed where it does not fit, and where it fits nowhere that is said.
     """
     keys = others(KEY)
     ids = {name: group_id(key) for name, key in keys.items()}
     assert len({*ids.values(), group_id(KEY)}) == len(keys) + 1
     sums = (1, 2, 3, 4)
-    hashes = {manifest_hash(*known, sums) for known in (("crc32", (8,) * 4), ("xxh3", (8,) * 4), ("crc32", (4,) * 4))}
+    hashes = {
+        manifest_hash(*known, sums)
+        for known in (("crc32", (8,) * 4), ("xxh3", (8,) * 4), ("crc32", (4,) * 4))
+    }
     assert len(hashes) == 3
 
     world = World()
@@ -81,7 +94,9 @@ def test_c100_mismatch_every_field_of_a_layout_is_part_of_what_a_group_is() -> N
     assert world.role(move) is Role.FREEING
 
     large = c.Spec(group_id(KEY), KEY, (5_000,) * KEY.blocks)
-    assert world.copy(world.do(c.Create(large)).copy).slots == 2 * KEY.blocks, "what is larger takes more room"
+    assert world.copy(world.do(c.Create(large)).copy).slots == 2 * KEY.blocks, (
+        "what is larger takes more room"
+    )
 
     slab = DramTier(4)
     sample = make_sample(1, (5_000, 60), slots=(0, 1), tier=Tier.DRAM)
@@ -98,7 +113,10 @@ def test_c100_mismatch_every_field_of_a_layout_is_part_of_what_a_group_is() -> N
     head = encode(requests.NodeStat(requests.Peer("client/a"), "t"), "client/a")[0]
     assert decode([head])[1].token == "t"
     renamed = bytes(head).replace(b"NodeStat", b"NodeStaz")
-    for odd, why in ((bytes(head) + b"\xc0", "truncated message batch"), (renamed, "unknown message type")):
+    for odd, why in (
+        (bytes(head) + b"\xc0", "truncated message batch"),
+        (renamed, "unknown message type"),
+    ):
         with pytest.raises(PeerError, match=why):
             decode([odd])
 
@@ -113,16 +131,21 @@ print(group_id(key).hex(), manifest_hash("crc32", (8,) * 4, (1, 2, 3, 4)).hex())
 def ids_of_another_process(seed: str) -> list[str]:
     environment = {**os.environ, "PYTHONPATH": str(ROOT), "PYTHONHASHSEED": seed}
     script = [sys.executable, "-c", SCRIPT.format(key=KEY)]
-    done = subprocess.run(script, capture_output=True, text=True, timeout=60, check=True, env=environment)
+    done = subprocess.run(
+        script, capture_output=True, text=True, timeout=60, check=True, env=environment
+    )
     return done.stdout.split()
 
 
 def test_c102_mismatch_keys_are_the_same_in_every_process_and_for_all_time() -> None:
-    """LMCache #1139, #2979 (also vLLM #12621, #51875). Keys rested on a random seed of the process, or on Python's own hash:
-    other processes never hit, nor did the same one after a restart. The seed was random so that nobody could plan collisions.
+    """LMCache #1139, #2979 (also vLLM #12621, #51875).
 
-    Here an id is a strong hash of every field, the tenant among them: equal in processes with other seeds, and equal to what is
-    written down in this file. Two contents under one key are told apart by their manifest, and the second one is never served.
+    Keys rested on a random seed of the process, or on Python's own hash: other processes never hit,
+    nor did the same one after a restart. The seed was random so that nobody could plan collisions.
+
+    Here an id is a strong hash of every field, the tenant among them: equal in processes with other
+    seeds, and equal to what is written down in this file. Two contents under one key are told apart
+    by their manifest, and the second one is never served.
     """
     ours = [group_id(KEY).hex(), manifest_hash("crc32", (8,) * 4, (1, 2, 3, 4)).hex()]
     assert ours == [GOLDEN["group"], GOLDEN["manifest"]]
@@ -136,6 +159,9 @@ def test_c102_mismatch_keys_are_the_same_in_every_process_and_for_all_time() -> 
     assert isinstance(again, Exists)
     assert again.route.manifest == MANIFEST
     world.do(c.Unpin(again.hold))
-    world.inventory(world.copy(copy).node, [attrs.evolve(world.entries(world.copy(copy).node)[0], manifest=OTHER_MANIFEST)])
+    world.inventory(
+        world.copy(copy).node,
+        [attrs.evolve(world.entries(world.copy(copy).node)[0], manifest=OTHER_MANIFEST)],
+    )
     assert world.state.groups.get(id_of("G")) is None or not world.is_in("G", State.LOCAL)
     assert isinstance(copy, CopyId)

@@ -11,17 +11,19 @@ from pinfold.core.events import InstanceReleased
 from pinfold.core.ids import HoldId, MovePolicy, Role, Tier
 from pinfold.core.node.allocator import take
 from pinfold.core.requests import Blocks, Read
-from tests.cases.story import free_all, free_orders, freed_of
-from tests.client_world import Script, blocks_of, hold_of, pinned, put_of
-from tests.directory_world import MANIFEST, N2, World, id_of
-from tests.node_world import NodeWorld, copy_id, read_of, slots_in
+from tests.cases.helpers import free_all, free_orders, freed_of
+from tests.support.client_harness import Script, blocks_of, hold_of, pinned, put_of
+from tests.support.directory_harness import MANIFEST, N2, World, id_of
+from tests.support.node_harness import NodeWorld, copy_id, read_of, slots_in
 
 C1, C2 = copy_id(1), copy_id(2)
 
 
 def test_c05_double_free_a_hold_ends_once_and_a_second_release_steals_nobody_s_pin() -> None:
-    """LMCache #5090 (also #3381). Reading a chunk dropped its pin and closing the look-up dropped it again; the count of minus
-    one was set to zero with a warning. With another holder about, that second drop is his pin.
+    """LMCache #5090 (also #3381).
+
+    Reading a chunk dropped its pin and closing the look-up dropped it again; the count of minus one
+    was set to zero with a warning. With another holder about, that second drop is his pin.
 
     Here each release names its hold: the second one is `AlreadyDone`, and no count is ever clamped.
     """
@@ -43,7 +45,8 @@ def test_c05_double_free_a_hold_ends_once_and_a_second_release_steals_nobody_s_p
     world.refused(c.Unref(ref), "AlreadyDone")
     assert world.state.referred == {}
 
-    # The reader that gives back by itself does so once, also when it is cancelled at the same instant.
+    # The reader that gives back by itself does so once, also when it is cancelled at the same
+    # instant.
     script, put = Script(), put_of("g")
     script.call(1, GetGroup(put.spec.group, MovePolicy.WAIT))
     script.open()
@@ -59,11 +62,13 @@ def test_c05_double_free_a_hold_ends_once_and_a_second_release_steals_nobody_s_p
 
 
 def test_c12_double_free_a_list_that_names_a_group_twice_frees_it_once() -> None:
-    """vLLM #42571. A sliding window let one physical block appear twice in a request's list; giving the list back lowered its
-    count twice and put it on the free list twice, and two later owners shared it.
+    """vLLM #42571.
 
-    Here a list is a batch of releases by hold: the second one is `AlreadyDone`. At the node a copy that is told to go again,
-    while it goes or after, gives its slots back once.
+    A sliding window let one physical block appear twice in a request's list; giving the list back
+    lowered its count twice and put it on the free list twice, and two later owners shared it.
+
+    Here a list is a batch of releases by hold: the second one is `AlreadyDone`. At the node a copy
+    that is told to go again, while it goes or after, gives its slots back once.
     """
     world = World()
     world.put("G")
@@ -106,12 +111,17 @@ def test_c12_double_free_a_list_that_names_a_group_twice_frees_it_once() -> None
     assert len({*slots_in(drained[1]), *slots_in(kept)}) == free_before + 4
 
 
-def test_c13_double_free_an_aborted_request_with_a_move_under_way_is_freed_once_in_every_order() -> None:
-    """vLLM #33377. An aborted request whose transfer was still ending went through the finish path twice, for the guard asked
-    whether its record was missing, and the record was kept on purpose. Its blocks were freed twice.
+def test_c13_double_free_an_aborted_request_with_a_move_under_way_is_freed_once_in_every_order() -> (
+    None
+):
+    """vLLM #33377.
 
-    Here, in all 24 orders of {abort, a late second abort, completion, completion again}, each of the two copies is ordered to go
-    exactly once, leaves exactly once, and nothing is counted after.
+    An aborted request whose transfer was still ending went through the finish path twice, for the
+    guard asked whether its record was missing, and the record was kept on purpose. Its blocks were
+    freed twice.
+
+    Here, in all 24 orders of {abort, a late second abort, completion, completion again}, each of
+    the two copies is ordered to go exactly once, leaves exactly once, and nothing is counted after.
     """
     for order in permutations(("abort", "late", "done", "done again")):
         world = World(grace_ms=0)

@@ -6,9 +6,9 @@ from pinfold.core.answers import BatchAnswer, EvictAccepted, Exists, Refused, Re
 from pinfold.core.effects import CloneInstance, LoadBlocks, ReleaseInstance
 from pinfold.core.ids import Reason, Tier
 from pinfold.core.node.state import TierRoom
-from tests.cases.story import freed_of
-from tests.directory_world import World, id_of, spec_of
-from tests.node_world import NodeWorld, config_of, content, copy_id, read_of
+from tests.cases.helpers import freed_of
+from tests.support.directory_harness import World, id_of, spec_of
+from tests.support.node_harness import NodeWorld, config_of, content, copy_id, read_of
 
 F, G, H = "F", "G", "H"
 C1, C2, C3, C4 = (copy_id(number) for number in range(1, 5))
@@ -25,11 +25,14 @@ def outcome(answer: object) -> str:
 
 
 def test_c16_evict_in_use_a_batch_of_evictions_spares_what_one_eviction_would_spare() -> None:
-    """LMCache #3130. One eviction respected the counts, the batched form gave bytes straight back to the allocator, and a reader
-    who still held a chunk saw it recycled.
+    """LMCache #3130.
 
-    Here a batch is its items, one by one, through the same door: same answers, same final record. And where a copy has to go
-    under a reader all the same (its node is told to free it), the bytes stay until the read has ended.
+    One eviction respected the counts, the batched form gave bytes straight back to the allocator,
+    and a reader who still held a chunk saw it recycled.
+
+    Here a batch is its items, one by one, through the same door: same answers, same final record.
+    And where a copy has to go under a reader all the same (its node is told to free it), the bytes
+    stay until the read has ended.
     """
     batched, single = World(), World()
     three(batched)
@@ -40,7 +43,9 @@ def test_c16_evict_in_use_a_batch_of_evictions_spares_what_one_eviction_would_sp
     assert [outcome(item) for item in answer.items] == ["EvictAccepted", "Pinned", "EvictAccepted"]
     assert [outcome(item) for item in one_by_one] == [outcome(item) for item in answer.items]
     assert batched.state.copies == single.state.copies
-    assert {g.id: g.state for g in batched.state.groups.values()} == {g.id: g.state for g in single.state.groups.values()}
+    assert {g.id: g.state for g in batched.state.groups.values()} == {
+        g.id: g.state for g in single.state.groups.values()
+    }
 
     node = NodeWorld(config_of(dram=4, ssd=4, group_slots=2))
     node.register()
@@ -64,15 +69,21 @@ def test_c16_evict_in_use_a_batch_of_evictions_spares_what_one_eviction_would_sp
 
 
 def test_c17_evict_in_use_a_queued_promotion_keeps_its_source_until_it_has_run() -> None:
-    """sglang #27444. A promotion only queued its copy. The destination was locked and the source was not: host pressure could
-    recycle the source pages before the queued copy read them, and what arrived was somebody else's.
+    """sglang #27444.
 
-    The device here runs a queued copy when the test says so. Until then the source's slots belong to nobody else, whoever asks
-    for the copy to go; they come back with the completion, whether it went well or not.
+    A promotion only queued its copy. The destination was locked and the source was not: host
+    pressure could recycle the source pages before the queued copy read them, and what arrived was
+    somebody else's.
+
+    The device here runs a queued copy when the test says so. Until then the source's slots belong
+    to nobody else, whoever asks for the copy to go; they come back with the completion, whether it
+    went well or not.
     """
     for end in ("done", "failed"):
         for told_to_go in (False, True):
-            node = NodeWorld(config_of(tiers=(TierRoom(Tier.HBM, 4), TierRoom(Tier.DRAM, 8)), group_slots=2))
+            node = NodeWorld(
+                config_of(tiers=(TierRoom(Tier.HBM, 4), TierRoom(Tier.DRAM, 8)), group_slots=2)
+            )
             node.register()
             node.put(C1, G, tier=Tier.DRAM)
             node.read(C1)
@@ -100,11 +111,13 @@ def test_c17_evict_in_use_a_queued_promotion_keeps_its_source_until_it_has_run()
 
 
 def test_c19_evict_in_use_there_is_no_gap_between_making_a_group_and_pinning_it() -> None:
-    """Ray #7235. Between creating an object and the separate call that pins it, eviction could take it; the fix kept the
-    creator's own hold until the pin was confirmed.
+    """Ray #7235.
 
-    Here `Create`, and the answer that it exists already, come with a pin. A lost answer to a later pin costs nothing: the same
-    number gives the same hold.
+    Between creating an object and the separate call that pins it, eviction could take it; the fix
+    kept the creator's own hold until the pin was confirmed.
+
+    Here `Create`, and the answer that it exists already, come with a pin. A lost answer to a later
+    pin costs nothing: the same number gives the same hold.
     """
     world = World(capacity=2)
     created = world.create(G)

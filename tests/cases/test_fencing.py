@@ -14,9 +14,9 @@ from pinfold.core.directory.state import RECORD_TYPES, DirectoryConfig
 from pinfold.core.driver import Driver
 from pinfold.core.effects import ReleaseInstance, StoreBlocks
 from pinfold.core.ids import CopyId, Peer, Role, SessionId, State, Tier
-from tests.cases.story import beat_all, end_by_lease, free_all, settle, slots_of, small_node, used
-from tests.directory_world import CLIENT, MANIFEST, N1, N2, World, id_of, spec_of
-from tests.node_world import (
+from tests.cases.helpers import beat_all, end_by_lease, free_all, settle, slots_of, small_node, used
+from tests.support.directory_harness import CLIENT, MANIFEST, N1, N2, World, id_of, spec_of
+from tests.support.node_harness import (
     WRITER,
     NodeWorld,
     content,
@@ -24,14 +24,16 @@ from tests.node_world import (
     manifest_of,
     read_of,
     write_of,
-)  # fmt: skip
-from tests.node_world import spec_of as node_spec
+)
+from tests.support.node_harness import spec_of as node_spec
 
 C7, C8, C9 = copy_id(7), copy_id(8), copy_id(9)
 
 
 def scheduled(seed: int) -> None:
-    """Sessions come and go, writers begin and end, words arrive late: no two writers are accepted in one epoch."""
+    """Sessions come and go, writers begin and end, words arrive late: no two writers are accepted
+    in one epoch.
+    """
     chance = random.Random(seed)
     world = World(N1, N2)
     sessions: list[SessionId] = [world.open() for _ in range(3)]
@@ -54,12 +56,23 @@ def scheduled(seed: int) -> None:
             sessions.append(world.open())
         elif made and word in ("seal", "fail"):
             late = chance.choice(made)
-            target = world.state.groups[id_of("G")].target if id_of("G") in world.state.groups else None
+            target = (
+                world.state.groups[id_of("G")].target if id_of("G") in world.state.groups else None
+            )
             was = world.state.groups.get(id_of("G"))
-            fact = reports.Sealed(late.copy, MANIFEST) if word == "seal" else reports.CopyFailed(late.copy, reports.Reason.FAILED)
+            fact = (
+                reports.Sealed(late.copy, MANIFEST)
+                if word == "seal"
+                else reports.CopyFailed(late.copy, reports.Reason.FAILED)
+            )
             world.report(late.node, fact)
             now = world.state.groups.get(id_of("G"))
-            if was is not None and now is not None and late.copy != target and late.copy not in world.state.group_of:
+            if (
+                was is not None
+                and now is not None
+                and late.copy != target
+                and late.copy not in world.state.group_of
+            ):
                 assert now.state is was.state
         elif word == "evict":
             for hold in list(world.state.held.get(session, ())):
@@ -71,12 +84,17 @@ def scheduled(seed: int) -> None:
             world.tick(100)
 
 
-def test_c49_fencing_a_grant_is_checked_when_it_is_used_and_a_late_one_is_refused_at_the_bytes() -> None:
-    """etcd #11456 (the Jepsen report on 3.4.3). A client waited for a lock, its lease ran out while it waited, and the lock was
-    given to it all the same; and a reply that is late enough can't be saved by any check at the grant.
+def test_c49_fencing_a_grant_is_checked_when_it_is_used_and_a_late_one_is_refused_at_the_bytes() -> (
+    None
+):
+    """etcd #11456 (the Jepsen report on 3.4.3).
 
-    Here whoever waits gets nothing by waiting: it asks again, and a session that is over is told so. What was granted is a copy
-    id; the node refuses to write the one that was replaced, whatever its writer believes.
+    A client waited for a lock, its lease ran out while it waited, and the lock was given to it all
+    the same; and a reply that is late enough can't be saved by any check at the grant.
+
+    Here whoever waits gets nothing by waiting: it asks again, and a session that is over is told
+    so. What was granted is a copy id; the node refuses to write the one that was replaced, whatever
+    its writer believes.
     """
     world = World(N1, N2)
     first, second = world.session, world.open(lease_ms=1_000)
@@ -108,12 +126,18 @@ def test_c49_fencing_a_grant_is_checked_when_it_is_used_and_a_late_one_is_refuse
     assert node.read(C9).data == (content("G", 0), content("G", 1))
 
 
-def test_c50_fencing_what_is_older_is_refused_what_is_newer_is_taken_and_a_restart_forgets_nothing() -> None:
-    """etcd #10811 and #11788. A holder that was paused goes on writing when its lease is over, and only the resource can stop
-    it. The shipped example compared with the first writer it ever saw, and so refused every lawful later one too.
+def test_c50_fencing_what_is_older_is_refused_what_is_newer_is_taken_and_a_restart_forgets_nothing() -> (
+    None
+):
+    """etcd #10811 and #11788.
 
-    Here a node takes an order only under a higher (term, number) in its present incarnation; the store takes a commit only of
-    the newest term. Both survive a restart: the one by a new incarnation, the other in the store itself.
+    A holder that was paused goes on writing when its lease is over, and only the resource can stop
+    it. The shipped example compared with the first writer it ever saw, and so refused every lawful
+    later one too.
+
+    Here a node takes an order only under a higher (term, number) in its present incarnation; the
+    store takes a commit only of the newest term. Both survive a restart: the one by a new
+    incarnation, the other in the store itself.
     """
     node = small_node(8)
     node.reserve(C7, "G")
@@ -140,7 +164,8 @@ def test_c50_fencing_what_is_older_is_refused_what_is_newer_is_taken_and_a_resta
         assert len(node.facts()) == before + 1
     node.changes_nothing(order(4, 1_000))
 
-    again = NodeWorld(boot="b2")  # the node restarts: the orders of its earlier life count for nothing
+    # The node restarts: the orders of its earlier life count for nothing.
+    again = NodeWorld(boot="b2")
     again.incarnation, again.term = 2, 5
     again.register()
     again.changes_nothing(order(5, 1_000, incarnation=1))
@@ -172,12 +197,15 @@ class Wire:
 
 
 def test_c60_fencing_a_writer_that_is_taken_for_dead_loses_its_group_and_not_yet_its_room() -> None:
-    """Mooncake #974 and RFC #975 (fixed by #993). A writer died between start and end, and its key stayed in process: not
-    readable, not removable, not writable. A new writer may take over after a while; the old one's end is refused; and its room
-    is not given to others while it may still write there.
+    """Mooncake #974 and RFC #975 (fixed by #993).
 
-    Here: `Joined` until the writer's session or deadline is over, then a new copy for whoever comes. The old copy's room counts
-    until its node says that nobody writes there any more; where that can't be said, it is in quarantine.
+    A writer died between start and end, and its key stayed in process: not readable, not removable,
+    not writable. A new writer may take over after a while; the old one's end is refused; and its
+    room is not given to others while it may still write there.
+
+    Here: `Joined` until the writer's session or deadline is over, then a new copy for whoever
+    comes. The old copy's room counts until its node says that nobody writes there any more; where
+    that can't be said, it is in quarantine.
     """
     for how in ("session", "deadline"):
         world = World(N1, N2, write_ms=4_000)

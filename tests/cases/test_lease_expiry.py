@@ -14,11 +14,20 @@ from pinfold.core.ids import NodeName, Reason, SessionId
 from pinfold.core.node import Node
 from tests.cases.embedded_world import Cluster
 from tests.cases.embedded_world import id_of as key_of
-from tests.cases.story import fetched, slots_of, small_node
-from tests.client_world import Script, blocks_of, config_of, pinned, put_of
-from tests.directory_world import CLIENT, N1, N2, World, id_of
-from tests.node_world import READER, NodeWorld, content, copy_id, fetch_of, manifest_of, read_of, spec_of
-from tests.node_world import STORE as NODE_STORE
+from tests.cases.helpers import fetched, slots_of, small_node
+from tests.support.client_harness import Script, blocks_of, config_of, pinned, put_of
+from tests.support.directory_harness import CLIENT, N1, N2, World, id_of
+from tests.support.node_harness import (
+    READER,
+    NodeWorld,
+    content,
+    copy_id,
+    fetch_of,
+    manifest_of,
+    read_of,
+    spec_of,
+)
+from tests.support.node_harness import STORE as NODE_STORE
 
 C1, C2, C3, C4, C5 = (copy_id(number) for number in range(1, 6))
 LEASE_MS = 4_000
@@ -31,13 +40,18 @@ def left_ms(world: World, session: SessionId) -> int:
     return world.state.session_due[session] - world.state.meta.clock_ms
 
 
-def test_c52_lease_expiry_over_failovers_a_lease_is_never_cut_short_nor_ever_begun_anew_twice() -> None:
-    """etcd #13294, #17132 (fixed by #13491). Every failover gave leases their full time again, so that a dead owner lived as long
-    as coordinators kept changing; the checkpoint that should stop this was lost at the third change.
+def test_c52_lease_expiry_over_failovers_a_lease_is_never_cut_short_nor_ever_begun_anew_twice() -> (
+    None
+):
+    """etcd #13294, #17132 (fixed by #13491).
 
-    Time counts here while a directory runs and at no other. The first failover after a holder's last word gives it one full
-    lease, since nobody knows how old that word is, and writes down when that ends; no later one gives more, however many there
-    are and however short their terms. Who is heard has its full lease from then.
+    Every failover gave leases their full time again, so that a dead owner lived as long as
+    coordinators kept changing; the checkpoint that should stop this was lost at the third change.
+
+    Time counts here while a directory runs and at no other. The first failover after a holder's
+    last word gives it one full lease, since nobody knows how old that word is, and writes down when
+    that ends; no later one gives more, however many there are and however short their terms. Who is
+    heard has its full lease from then.
     """
     world = World(*NODES)
     world.put("G", N1)
@@ -55,7 +69,10 @@ def test_c52_lease_expiry_over_failovers_a_lease_is_never_cut_short_nor_ever_beg
         world.restart(pause_ms=3_600_000)  # no directory runs: this hour counts for nobody
         assert left_ms(world, living) == LEASE_MS
         assert world.state.node_due[N2] - world.state.meta.clock_ms == world.config.node_lease_ms
-        for holder, due in ((dead, world.state.session_due.get(dead)), (N1, world.state.node_due.get(N1))):
+        for holder, due in (
+            (dead, world.state.session_due.get(dead)),
+            (N1, world.state.node_due.get(N1)),
+        ):
             ends[holder] |= {due} if due is not None else set()
         starts.append(world.state.meta.clock_ms)
     assert ends == {dead: {starts[0] + LEASE_MS}, N1: {starts[0] + world.config.node_lease_ms}}
@@ -68,9 +85,12 @@ def test_c52_lease_expiry_over_failovers_a_lease_is_never_cut_short_nor_ever_beg
         world.refused(c.Pin(id_of("G")), "SessionEnded", dead)
 
 
-def test_c52_lease_expiry_a_directory_that_lives_shortly_and_decides_nothing_gets_on_with_a_dead_holders_lease() -> None:
-    """etcd #17132: the remaining time was lost with each leader that died before the next checkpoint. Here each term is shorter
-    than the lease, and its ticks change nothing but the time."""
+def test_c52_lease_expiry_a_directory_that_lives_shortly_and_decides_nothing_gets_on_with_a_dead_holders_lease() -> (
+    None
+):
+    """etcd #17132: the remaining time was lost with each leader that died before the next
+    checkpoint. Here each term is shorter than the lease, and its ticks change nothing but the time.
+    """
     world = World(*NODES)
     world.put("G", N1)
     dead = world.open(lease_ms=LEASE_MS)
@@ -82,16 +102,23 @@ def test_c52_lease_expiry_a_directory_that_lives_shortly_and_decides_nothing_get
             world.tick(500)
         terms += 1
         assert terms <= 1 + LEASE_MS // world.config.lease_save_ms
-    assert terms == LEASE_MS // world.config.lease_save_ms  # each term of 1,500 ms has kept 1,000 of them
+    # Each term of 1,500 ms has kept 1,000 of them.
+    assert terms == LEASE_MS // world.config.lease_save_ms
     assert world.state.holds == {}
 
 
-def test_c54_lease_expiry_a_read_that_outlives_its_lease_gives_the_right_bytes_or_an_error() -> None:
-    """Mooncake #850 (fixed by #778). Readers were protected by a short lease. A slow transfer outlived it, the object was evicted
-    and its memory reused, and the reader returned somebody else's bytes as a success. A check after the copy narrows that.
+def test_c54_lease_expiry_a_read_that_outlives_its_lease_gives_the_right_bytes_or_an_error() -> (
+    None
+):
+    """Mooncake #850 (fixed by #778).
 
-    Here the running read is a guard, whatever has become of lease, hold or record: its bytes stay until it has ended. What was
-    read is compared before it is given away; and a route to an earlier copy is a route to nothing.
+    Readers were protected by a short lease. A slow transfer outlived it, the object was evicted and
+    its memory reused, and the reader returned somebody else's bytes as a success. A check after the
+    copy narrows that.
+
+    Here the running read is a guard, whatever has become of lease, hold or record: its bytes stay
+    until it has ended. What was read is compared before it is given away; and a route to an earlier
+    copy is a route to nothing.
     """
     node = small_node(4)
     node.put(C1, "G")
@@ -123,13 +150,14 @@ def test_c54_lease_expiry_a_read_that_outlives_its_lease_gives_the_right_bytes_o
     assert cluster.get("G", "client/b") == ""
     cluster.do(c.Evict(key_of("G")))
     cluster.advance(1_000)
-    second = cluster.put("G", node="n2").copy  # put again elsewhere; the reader's route is the old one
+    # Put again elsewhere; the reader's route is the old one.
+    second = cluster.put("G", node="n2").copy
     assert cluster.get("G", "client/b") == ""
     assert second > first
     assert cluster.machine("client/b").state.counters["stale_routes"] == 1
 
 
-# ---- C55 -----------------------------------------------------------------------------------------------------
+# ---- C55
 
 
 def unknown(node: NodeWorld) -> None:
@@ -152,8 +180,11 @@ def failed(node: NodeWorld) -> None:
 
 
 CONDITIONS: dict[Callable[[NodeWorld], None], str] = {
-    unknown: "StaleCopy", reserved: "NotVerified", going: "Freeing", failed: "StaleCopy",
-}  # fmt: skip
+    unknown: "StaleCopy",
+    reserved: "NotVerified",
+    going: "Freeing",
+    failed: "StaleCopy",
+}
 
 PATHS: dict[str, Any] = {
     "get": read_of(C1, 0, 1),
@@ -165,11 +196,14 @@ PATHS: dict[str, Any] = {
 
 
 def test_c55_lease_expiry_every_way_of_reading_is_refused_alike() -> None:
-    """Mooncake #4239. The single read and one batch read checked the lease after the copy; the fast path for the same node did
-    not, and returned success for data that had been reclaimed.
+    """Mooncake #4239.
 
-    Here every way of reading goes through one table of conditions and gets one verdict: by a client, in part, by another node,
-    through mapped memory, one-sided; and a spill to a store of such a copy fails.
+    The single read and one batch read checked the lease after the copy; the fast path for the same
+    node did not, and returned success for data that had been reclaimed.
+
+    Here every way of reading goes through one table of conditions and gets one verdict: by a
+    client, in part, by another node, through mapped memory, one-sided; and a spill to a store of
+    such a copy fails.
     """
     for condition, verdict in CONDITIONS.items():
         verdicts = {}
@@ -198,15 +232,17 @@ def test_c55_lease_expiry_every_way_of_reading_is_refused_alike() -> None:
         assert isinstance(script.replies[1 if way == "pinned" else 2], Failed)
 
 
-# ---- C57 -----------------------------------------------------------------------------------------------------
+# ---- C57
 
 
 def test_c57_lease_expiry_a_reader_that_comes_too_late_is_told_and_computes_again() -> None:
-    """vLLM #21570 (seen in the field: aws-do-eks #84, 8 of 42 requests served from released blocks). A producer freed held blocks
-    after a timeout, a queued consumer read the freed memory and was told nothing; the client got a success.
+    """vLLM #21570 (seen in the field: aws-do-eks #84, 8 of 42 requests served from released
+    blocks). A producer freed held blocks after a timeout, a queued consumer read the freed memory
+    and was told nothing; the client got a success.
 
-    Here the reader names a copy, and a node without it says so. The call fails, and says that computing again is the way out.
-    Who renews in time keeps what he holds; who reads memory himself does so under a guard, which time does not end.
+    Here the reader names a copy, and a node without it says so. The call fails, and says that
+    computing again is the way out. Who renews in time keeps what he holds; who reads memory himself
+    does so under a guard, which time does not end.
     """
     cluster = Cluster("n1", slots=4)
     cluster.client("b", lease_ms=1_000, degradation=Degradation.RECOMPUTE, timeout_ms=500)
@@ -218,7 +254,8 @@ def test_c57_lease_expiry_a_reader_that_comes_too_late_is_told_and_computes_agai
     assert isinstance(kept, Done)
     cluster.wire.cut("client/b", "directory/0")
     cluster.advance(3_000)
-    assert [hold.session for hold in cluster.state.holds] == [kept.value.hold.session]  # he has renewed
+    # He has renewed.
+    assert [hold.session for hold in cluster.state.holds] == [kept.value.hold.session]
     assert cluster.do(c.Evict(key_of("G"))) == "Pinned"
     cluster.do(c.Unpin(kept.value.hold), "client/c")
     cluster.do(c.Evict(key_of("G")))
@@ -242,11 +279,14 @@ def test_c57_lease_expiry_a_reader_that_comes_too_late_is_told_and_computes_agai
     node.put(C2, "H")
     node.reserve(C3, "I")
     assert slots_of(node, C3) == set()
-    assert tuple(node.there(node.node.state.copies[C1].places[0].instance, spec_of("G"))) == (content("G", 0), content("G", 1))
+    assert tuple(node.there(node.node.state.copies[C1].places[0].instance, spec_of("G"))) == (
+        content("G", 0),
+        content("G", 1),
+    )
     assert NodeName("n1") == held.value.route.node
 
 
-# ---- C59 -----------------------------------------------------------------------------------------------------
+# ---- C59
 
 Told = tuple[Any, int, Ready]
 
@@ -312,11 +352,15 @@ def client_story() -> tuple[Callable[[], Any], list[Told], int]:
 
 
 def test_c59_lease_expiry_no_machine_reads_another_one_s_clock() -> None:
-    """vLLM #47021. A peer's fixed expiry was an instant of its own clock; the reader did not know it, and its second turn read
-    recycled blocks. The repair sends the expiry and converts it with a measured offset and a margin.
+    """vLLM #47021.
 
-    Here no instant travels, only durations, so there is nothing to convert: moved by a minute either way, each machine does and
-    says exactly the same. A clock that jumps ahead counts as one step, one that jumps back as none.
+    A peer's fixed expiry was an instant of its own clock; the reader did not know it, and its
+    second turn read recycled blocks. The repair sends the expiry and converts it with a measured
+    offset and a margin.
+
+    Here no instant travels, only durations, so there is nothing to convert: moved by a minute
+    either way, each machine does and says exactly the same. A clock that jumps ahead counts as one
+    step, one that jumps back as none.
     """
     for story in (directory_story, node_story, client_story):
         make, log, _ = story()
@@ -324,11 +368,17 @@ def test_c59_lease_expiry_no_machine_reads_another_one_s_clock() -> None:
         for offset in (-60_000, -1, 7, 60_000):
             machine = make()
             if isinstance(machine, Directory):
-                machine.state.last_now = None if machine.state.last_now is None else machine.state.last_now + offset
+                machine.state.last_now = (
+                    None if machine.state.last_now is None else machine.state.last_now + offset
+                )
             assert isinstance(machine, Directory | Node | Client)
             for event, now, ready in log:
                 again = machine.step(event, now + offset)
-                assert (again.send, again.transfer, again.reply) == (ready.send, ready.transfer, ready.reply)
+                assert (again.send, again.transfer, again.reply) == (
+                    ready.send,
+                    ready.transfer,
+                    ready.reply,
+                )
                 if ready.alarm is not None:
                     assert again.alarm == ready.alarm + offset
 

@@ -24,7 +24,9 @@ def started(*words: object) -> subprocess.Popen[str]:
     """A process of `processes.py`, under the mutant of this one, if any."""
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
     command = [sys.executable, str(PROCESSES), *(str(word) for word in words)]
-    return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=environment)
+    return subprocess.Popen(
+        command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=environment
+    )
 
 
 def said(*words: object) -> list[str]:
@@ -42,12 +44,17 @@ def whole(store: LmdbStore) -> int:
     return len(keys) // BATCH
 
 
-def test_c88_lmdb_the_map_grows_with_no_transaction_open_and_no_commit_is_half_done(tmp_path: Path) -> None:
-    """py-lmdb #269 (#478; also #379, #97). Growing the map while anything of the process was using it, or while another process
-    was growing it too, led to odd assertions, wrong pages and corruption.
+def test_c88_lmdb_the_map_grows_with_no_transaction_open_and_no_commit_is_half_done(
+    tmp_path: Path,
+) -> None:
+    """py-lmdb #269 (#478; also #379, #97).
 
-    Here a write that meets a full map is undone as a whole before the map grows, snapshots are ended first and told so, and the
-    same writes are made again. A reader in another process follows; a second writer is refused before it can grow anything.
+    Growing the map while anything of the process was using it, or while another process was growing
+    it too, led to odd assertions, wrong pages and corruption.
+
+    Here a write that meets a full map is undone as a whole before the map grows, snapshots are
+    ended first and told so, and the same writes are made again. A reader in another process
+    follows; a second writer is refused before it can grow anything.
     """
     folder = tmp_path / "grows"
     with LmdbStore(folder, KIT_SCHEMA, map_bytes=65_536, map_bytes_max=1 << 20) as store:
@@ -71,7 +78,9 @@ def test_c88_lmdb_the_map_grows_with_no_transaction_open_and_no_commit_is_half_d
         scan = store.scan()
         next(scan)
         results: list[Outcome] = []
-        writer = threading.Thread(target=lambda: results.extend(store.commit(rows(number)) for number in range(4, 60)))
+        writer = threading.Thread(
+            target=lambda: results.extend(store.commit(rows(number)) for number in range(4, 60))
+        )
         writer.start()
         writer.join()
         assert set(results) == {Outcome.DONE}
@@ -98,21 +107,32 @@ def test_c88_lmdb_the_map_grows_with_no_transaction_open_and_no_commit_is_half_d
             assert whole(reader) == 60
 
 
-def test_c89_lmdb_a_handle_that_was_carried_over_a_fork_is_refused_and_harms_nobody(tmp_path: Path) -> None:
-    """py-lmdb #346. A read transaction that was kept open was carried over a fork; the child's exit, without using LMDB, broke
-    the parent's next read.
+def test_c89_lmdb_a_handle_that_was_carried_over_a_fork_is_refused_and_harms_nobody(
+    tmp_path: Path,
+) -> None:
+    """py-lmdb #346.
 
-    Here a handle knows the process that opened it: a child is refused, in a sentence, and its end, idle or after a try, leaves
-    the parent's handle as it was.
+    A read transaction that was kept open was carried over a fork; the child's exit, without using
+    LMDB, broke the parent's next read.
+
+    Here a handle knows the process that opened it: a child is refused, in a sentence, and its end,
+    idle or after a try, leaves the parent's handle as it was.
     """
-    assert said("fork", tmp_path / "s") == [f"parent {BATCH}", *["child StoreClosed"] * 3, f"parent DONE {2 * BATCH} 0"]
+    assert said("fork", tmp_path / "s") == [
+        f"parent {BATCH}",
+        *["child StoreClosed"] * 3,
+        f"parent DONE {2 * BATCH} 0",
+    ]
 
 
-def test_c90_lmdb_a_second_handle_on_a_path_is_refused_whatever_the_path_is_called(tmp_path: Path) -> None:
-    """py-lmdb #129. Two handles on one path in one process: closing the second breaks the locks and reader slots of the first.
+def test_c90_lmdb_a_second_handle_on_a_path_is_refused_whatever_the_path_is_called(
+    tmp_path: Path,
+) -> None:
+    """py-lmdb #129. Two handles on one path in one process: closing the second breaks the locks and
+    reader slots of the first.
 
-    Here a store has one writing handle, by a lock that does not care what the path looks like; the second is told who has it,
-    and the first has not noticed.
+    Here a store has one writing handle, by a lock that does not care what the path looks like; the
+    second is told who has it, and the first has not noticed.
     """
     folder = tmp_path / "s"
     link = tmp_path / "link"
@@ -130,12 +150,19 @@ def test_c90_lmdb_a_second_handle_on_a_path_is_refused_whatever_the_path_is_call
 
 
 def test_c92_lmdb_a_full_disk_is_an_answer_and_not_the_end_of_the_process(tmp_path: Path) -> None:
-    """py-lmdb #161. With a writable map a full file system gives no error: the process is killed by a bus error.
+    """py-lmdb #161. With a writable map a full file system gives no error: the process is killed by
+    a bus error.
 
-    Here the map is never writable. A commit that finds no room has not happened, says so, and may be said again; with room it
-    happens, once. The room is taken away in a process of its own, by the limit on what a file may grow to.
+    Here the map is never writable. A commit that finds no room has not happened, says so, and may
+    be said again; with room it happens, once. The room is taken away in a process of its own, by
+    the limit on what a file may grow to.
     """
-    assert said("fill", tmp_path / "s", 400_000) == ["NOT_DONE StoreFull True", "NOT_DONE True", "DONE True", "True"]
+    assert said("fill", tmp_path / "s", 400_000) == [
+        "NOT_DONE StoreFull True",
+        "NOT_DONE True",
+        "DONE True",
+        "True",
+    ]
     with LmdbStore(tmp_path / "s", KIT_SCHEMA) as store:
         assert not store._database._env.flags()["writemap"]
         flags = store._database._env.flags()

@@ -18,16 +18,16 @@ from pinfold.core.reports import Heartbeat, TierChanged
 from pinfold.transport.zmq import ClientWire, ServerWire
 from tests.cases import zmq_world
 from tests.cases.embedded_world import Cluster, put_of
-from tests.cases.story import free_all, freed_of, small_node, used
-from tests.directory_world import CLIENT, N1, N2, STORE, World, id_of, spec_of
-from tests.node_world import STORE as NODE_STORE
-from tests.node_world import NodeWorld, copy_id, manifest_of
-from tests.node_world import spec_of as node_spec
-from tests.wiring import PATIENT, let_go, say, stat
+from tests.cases.helpers import free_all, freed_of, small_node, used
+from tests.support.directory_harness import CLIENT, N1, N2, STORE, World, id_of, spec_of
+from tests.support.node_harness import STORE as NODE_STORE
+from tests.support.node_harness import NodeWorld, copy_id, manifest_of
+from tests.support.node_harness import spec_of as node_spec
+from tests.support.zmq_harness import PATIENT, let_go, say, stat
 
 C1, C5 = copy_id(1), copy_id(5)
 
-# ---- C67 -----------------------------------------------------------------------------------------------------
+# ---- C67
 
 Duty = tuple[Callable[[World], Any], Callable[[World, Any], bool]]
 
@@ -65,8 +65,14 @@ def is_not(role: Role) -> Callable[[World, Any], bool]:
 
 
 DUTIES: dict[str, Duty] = {
-    "a session's lease": (lambda world: world.open(lease_ms=1_000), lambda world, session: session not in world.state.sessions),
-    "a writer's deadline": (lambda world: world.do(c.Create(spec_of("G"), write_ms=1_000)).copy, is_not(Role.INCOMING)),
+    "a session's lease": (
+        lambda world: world.open(lease_ms=1_000),
+        lambda world, session: session not in world.state.sessions,
+    ),
+    "a writer's deadline": (
+        lambda world: world.do(c.Create(spec_of("G"), write_ms=1_000)).copy,
+        is_not(Role.INCOMING),
+    ),
     "a move's deadline": (lambda world: moving(world, deadline_ms=1_000), is_not(Role.INCOMING)),
     "a source's grace": (moved, is_not(Role.RETIRING)),
     "an eviction that waited": (leaving, lambda world, _: not world.is_in("G", State.LOCAL)),
@@ -83,11 +89,14 @@ KINDS: dict[str, Callable[[World], Any]] = {
 
 
 def test_c67_lost_wakeup_no_duty_of_the_house_depends_on_new_work() -> None:
-    """sglang #20049. Locks of write-through were dropped when acknowledgements were read, and those were read only while new
-    requests were admitted: a server that only decoded ran out of memory with room enough.
+    """sglang #20049.
 
-    Here each duty is done by the clock alone, with each kind of step that admits nothing, and by no more than the ticks that
-    the machine itself asks for. At a node a completion is heard in its own step, and so is what follows from it.
+    Locks of write-through were dropped when acknowledgements were read, and those were read only
+    while new requests were admitted: a server that only decoded ran out of memory with room enough.
+
+    Here each duty is done by the clock alone, with each kind of step that admits nothing, and by no
+    more than the ticks that the machine itself asks for. At a node a completion is heard in its own
+    step, and so is what follows from it.
     """
     for duty, (begin, ended) in DUTIES.items():
         for kind, step in KINDS.items():
@@ -117,11 +126,17 @@ def test_c67_lost_wakeup_no_duty_of_the_house_depends_on_new_work() -> None:
     assert node.used(Tier.DRAM) == 4
 
 
-def test_c68_lost_wakeup_what_has_timed_out_is_cleared_away_although_nothing_can_be_admitted() -> None:
-    """TensorRT-LLM #12313. Timed-out transfers were cleaned up by the routine that starts new ones. Cancelled requests filled the
-    pool, nothing could start, so nothing was ever cleaned up; health checks stayed green.
+def test_c68_lost_wakeup_what_has_timed_out_is_cleared_away_although_nothing_can_be_admitted() -> (
+    None
+):
+    """TensorRT-LLM #12313.
 
-    Here the clock alone ends what is over. And a node in which something runs that should have ended long ago says so, by name.
+    Timed-out transfers were cleaned up by the routine that starts new ones. Cancelled requests
+    filled the pool, nothing could start, so nothing was ever cleaned up; health checks stayed
+    green.
+
+    Here the clock alone ends what is over. And a node in which something runs that should have
+    ended long ago says so, by name.
     """
     world = World(N1, N2, capacity=2)
     for name in ("a", "b"):
@@ -155,11 +170,14 @@ def test_c68_lost_wakeup_what_has_timed_out_is_cleared_away_although_nothing_can
 
 
 def test_c69_lost_wakeup_nobody_waits_for_room_that_can_t_come() -> None:
-    """LMCache #2942. With the cache switched off the same memory was a staging buffer in which nothing can be evicted; the
-    allocator waited in a loop for an eviction all the same, and the engine froze.
+    """LMCache #2942.
 
-    Here the answer to no room is `NO_SPACE`, at once, from node and directory alike; the client asks again until its deadline,
-    with growing pauses, and the others are served meanwhile. Whatever the sizes are.
+    With the cache switched off the same memory was a staging buffer in which nothing can be
+    evicted; the allocator waited in a loop for an eviction all the same, and the engine froze.
+
+    Here the answer to no room is `NO_SPACE`, at once, from node and directory alike; the client
+    asks again until its deadline, with growing pauses, and the others are served meanwhile.
+    Whatever the sizes are.
     """
     for slots in (2, 3):
         for high in (1_000, 850):
@@ -202,17 +220,30 @@ def spilling() -> tuple[NodeWorld, list[CopyId]]:
     for number in (1, 2, 3):
         node.put(copy_id(number), str(number))
         target = copy_id(10 + number)
-        node.order(orders.Spill(target, node_spec(str(number)), manifest_of(str(number)), copy_id(number), NODE_STORE, 5_000))
+        node.order(
+            orders.Spill(
+                target,
+                node_spec(str(number)),
+                manifest_of(str(number)),
+                copy_id(number),
+                NODE_STORE,
+                5_000,
+            )
+        )
         targets.append(target)
     return node, targets
 
 
 def test_c73_lost_wakeup_a_record_stays_until_the_last_report_about_it_has_come() -> None:
-    """Dynamo #4171 (and #3730). When a request finished its record was deleted at once, although offloads of it were running;
-    their reports found nothing and were skipped, so the operations never ended and their blocks stayed taken.
+    """Dynamo #4171 (and #3730).
 
-    Here what is told to go is kept until its work has ended, in whatever way; the record until its last copy has gone. A report
-    about nothing is counted, and a worker that dies ends its work by dying.
+    When a request finished its record was deleted at once, although offloads of it were running;
+    their reports found nothing and were skipped, so the operations never ended and their blocks
+    stayed taken.
+
+    Here what is told to go is kept until its work has ended, in whatever way; the record until its
+    last copy has gone. A report about nothing is counted, and a worker that dies ends its work by
+    dying.
     """
     node, _ = spilling()
     for number in (1, 2, 3):
@@ -260,11 +291,15 @@ def test_c73_lost_wakeup_a_record_stays_until_the_last_report_about_it_has_come(
 
 
 def test_c71_lost_wakeup_a_message_that_comes_while_we_send_is_read_without_another_word() -> None:
-    """pyzmq #199 (fixed by #1107, #1208). The readiness descriptor of a socket is edge-triggered, and any send, receive or option
-    read consumes the edge: a send that swallows it while a message waits leaves the loop asleep over an unread message.
+    """pyzmq #199 (fixed by #1107, #1208).
 
-    Here the loop asks the library itself, before it sleeps and after, and reads until nothing is left. Messages that arrive in
-    the middle of our own sends, or while somebody reads the socket's state, are handled although nothing else ever comes.
+    The readiness descriptor of a socket is edge-triggered, and any send, receive or option read
+    consumes the edge: a send that swallows it while a message waits leaves the loop asleep over an
+    unread message.
+
+    Here the loop asks the library itself, before it sleeps and after, and reads until nothing is
+    left. Messages that arrive in the middle of our own sends, or while somebody reads the socket's
+    state, are handled although nothing else ever comes.
     """
     with ExitStack() as stack:
         server = stack.enter_context(ServerWire(limits=PATIENT))
@@ -286,4 +321,5 @@ def test_c71_lost_wakeup_a_message_that_comes_while_we_send_is_read_without_anot
         for number in range(20):
             say(client, slow.address, stat(number))
         client.poll(50)
-        assert len(zmq_world.run(slow, until=lambda got: len(got) == 20)) == 20  # in pieces, with no other sign
+        # In pieces, with no other sign.
+        assert len(zmq_world.run(slow, until=lambda got: len(got) == 20)) == 20

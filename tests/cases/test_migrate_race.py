@@ -10,13 +10,20 @@ from pinfold.backends.tiers.blockfile import geometry
 from pinfold.backends.tiers.ssd import SsdTier
 from pinfold.core import commands as c
 from pinfold.core import orders, reports, requests
-from pinfold.core.effects import CloneInstance, LoadBlocks, ReleaseInstance, StoreBlocks, Transfer, VerifyInstance
+from pinfold.core.effects import (
+    CloneInstance,
+    LoadBlocks,
+    ReleaseInstance,
+    StoreBlocks,
+    Transfer,
+    VerifyInstance,
+)
 from pinfold.core.ids import Reason, Tier
 from pinfold.core.node.state import TierRoom
 from pinfold.testing import Sample, make_sample
-from tests.cases.story import freed_of, small_node
-from tests.directory_world import N2, World, id_of
-from tests.node_world import (
+from tests.cases.helpers import freed_of, small_node
+from tests.support.directory_harness import N2, World, id_of
+from tests.support.node_harness import (
     STORE,
     WRITER,
     NodeWorld,
@@ -27,17 +34,21 @@ from tests.node_world import (
     read_of,
     spec_of,
     write_of,
-)  # fmt: skip
+)
 
 C1, C5 = copy_id(1), copy_id(5)
 
 
 def test_c29_migrate_race_a_group_is_not_copied_before_its_last_write_has_ended() -> None:
-    """vLLM #46278 (#45704). The books said that a block was complete because its tokens were confirmed, and the copy out began
-    while the device was still writing it: garbage was saved, and nothing failed until somebody read it.
+    """vLLM #46278 (#45704).
 
-    Here what counts is the end of the write, told by the byte work, and a reading back after it. Until then there is no seal,
-    so there is no move; and a copy worker that runs before the writer has nothing to run.
+    The books said that a block was complete because its tokens were confirmed, and the copy out
+    began while the device was still writing it: garbage was saved, and nothing failed until
+    somebody read it.
+
+    Here what counts is the end of the write, told by the byte work, and a reading back after it.
+    Until then there is no seal, so there is no move; and a copy worker that runs before the writer
+    has nothing to run.
     """
     world = World()
     created = world.create("G")
@@ -50,7 +61,8 @@ def test_c29_migrate_race_a_group_is_not_copied_before_its_last_write_has_ended(
     node.reserve(C1, "G")
     node.step(write_of(C1, "G"))
     write = node.work(StoreBlocks)
-    node.step(requests.EndWrite(WRITER, "end", C1, manifest_of("G")))  # the books say that all is there
+    # The books say that all is there.
+    node.step(requests.EndWrite(WRITER, "end", C1, manifest_of("G")))
     assert node.running(VerifyInstance) == node.facts() == []
     node.refused(read_of(C1), "NotVerified")
     node.order(orders.Spill(C5, spec_of("G"), manifest_of("G"), C1, STORE, 5_000))
@@ -71,21 +83,25 @@ def test_c29_migrate_race_a_group_is_not_copied_before_its_last_write_has_ended(
     mapped.refused(requests.EndWrite(WRITER, "end", C1, manifest_of("G")), "Incomplete")
 
 
-# ---- C31 -----------------------------------------------------------------------------------------------------
+# ---- C31
 
 
 def touched(work: Transfer) -> tuple[set[tuple[Tier, int]], set[tuple[Tier, int]]]:
     """`(slots read, slots written or given up)` of byte work."""
     if isinstance(work, CloneInstance):
         source, target = work.source, work.target
-        return {(source.tier, slot) for slot in source.slots}, {(target.tier, slot) for slot in target.slots}
+        return {(source.tier, slot) for slot in source.slots}, {
+            (target.tier, slot) for slot in target.slots
+        }
     assert isinstance(work, StoreBlocks | LoadBlocks | VerifyInstance | ReleaseInstance)
     slots = {(work.instance.tier, slot) for slot in work.instance.slots}
     return (set(), slots) if isinstance(work, StoreBlocks | ReleaseInstance) else (slots, set())
 
 
 def no_two_meet(node: NodeWorld) -> None:
-    """Of the works that may run now, in whatever order, none writes a slot that another one reads or writes."""
+    """Of the works that may run now, in whatever order, none writes a slot that another one reads
+    or writes.
+    """
     works = [touched(work) for work in node.works.values()]
     for number, (_, writes) in enumerate(works):
         for other, (reads, also_writes) in enumerate(works):
@@ -93,16 +109,22 @@ def no_two_meet(node: NodeWorld) -> None:
 
 
 def test_c31_migrate_race_copies_between_tiers_wait_for_slots_and_not_for_names() -> None:
-    """TensorRT-LLM #9056. Demotions, promotions and partial copies went through the same host slots; waits between them were
-    missing, or were kept under logical ids that swap between slots.
+    """TensorRT-LLM #9056.
 
-    Copies of four groups chase each other through four slots above and four below, promoted and demoted by what is read, and
-    the device runs what is queued in any order. No two works that could run meet on a slot, and every read is right.
+    Demotions, promotions and partial copies went through the same host slots; waits between them
+    were missing, or were kept under logical ids that swap between slots.
+
+    Copies of four groups chase each other through four slots above and four below, promoted and
+    demoted by what is read, and the device runs what is queued in any order. No two works that
+    could run meet on a slot, and every read is right.
     """
     moved = 0
     for seed in range(12):
         chance = random.Random(seed)
-        rooms = (TierRoom(Tier.HBM, 4, high_percent=70, low_percent=50), TierRoom(Tier.DRAM, 6, high_percent=100))
+        rooms = (
+            TierRoom(Tier.HBM, 4, high_percent=70, low_percent=50),
+            TierRoom(Tier.DRAM, 6, high_percent=100),
+        )
         node = NodeWorld(config_of(tiers=rooms, group_slots=1, local_moves_max=2, stores=()))
         node.register()
         names: dict[int, str] = {}
@@ -118,7 +140,12 @@ def test_c31_migrate_race_copies_between_tiers_wait_for_slots_and_not_for_names(
             elif word < 0.9 and len(names) < 6:
                 names[step + 1] = f"g{step}"
                 node.reserve(copy_id(step + 1), f"g{step}", 1, Tier.HBM)
-                node.do(evolve(write_of(copy_id(step + 1), f"g{step}", (0,)), manifest=manifest_of(f"g{step}", 1)))
+                node.do(
+                    evolve(
+                        write_of(copy_id(step + 1), f"g{step}", (0,)),
+                        manifest=manifest_of(f"g{step}", 1),
+                    )
+                )
             elif len(names) > 4:
                 gone = chance.choice(sorted(names))
                 del names[gone]
@@ -129,7 +156,11 @@ def test_c31_migrate_race_copies_between_tiers_wait_for_slots_and_not_for_names(
         for answer in node.answers(requests.Blocks):
             number = answer.copy.revision - 1
             assert answer.data == (content(f"g{number}", 0),)
-        assert not [answer for answer in node.answers(requests.NodeRefused) if answer.refusal.reason == "Corrupt"]
+        assert not [
+            answer
+            for answer in node.answers(requests.NodeRefused)
+            if answer.refusal.reason == "Corrupt"
+        ]
         for number, name in names.items():
             assert node.read(copy_id(number), 0).data == (content(name, 0),)
     assert moved > 40
@@ -144,7 +175,7 @@ def test_c31_migrate_race_copies_between_tiers_wait_for_slots_and_not_for_names(
     assert freed_of(two, C1) == 1
 
 
-# ---- C36 -----------------------------------------------------------------------------------------------------
+# ---- C36
 
 
 def written(tier: SsdTier, sample: Sample) -> None:
@@ -152,11 +183,15 @@ def written(tier: SsdTier, sample: Sample) -> None:
 
 
 def test_c36_migrate_race_what_one_group_has_on_disk_ends_with_no_other(tmp_path: Path) -> None:
-    """Ray #16153. Several objects were spilled into one file, whose count was raised after each location was announced: the
-    first was announced, counted and evicted before the others were counted, and the file went with all of them.
+    """Ray #16153.
 
-    Here a copy has a file of its own, published whole, and its room is taken when its first block comes, before anybody is told
-    of it. What a crash leaves behind is either published or gone, and is counted anew from what is there.
+    Several objects were spilled into one file, whose count was raised after each location was
+    announced: the first was announced, counted and evicted before the others were counted, and the
+    file went with all of them.
+
+    Here a copy has a file of its own, published whole, and its room is taken when its first block
+    comes, before anybody is told of it. What a crash leaves behind is either published or gone, and
+    is counted anew from what is there.
     """
     folder = tmp_path / "ssd"
     a, b, d = (make_sample(number) for number in (1, 2, 3))

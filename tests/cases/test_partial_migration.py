@@ -2,26 +2,39 @@
 
 from pinfold.core import commands as c
 from pinfold.core import orders, reports, requests
-from pinfold.core.answers import Awaited, Created, EvictAccepted, Exists, Explained, Joined, Located, MoveAccepted, Told
+from pinfold.core.answers import (
+    Awaited,
+    Created,
+    EvictAccepted,
+    Exists,
+    Explained,
+    Joined,
+    Located,
+    MoveAccepted,
+    Told,
+)
 from pinfold.core.client.calls import GetGroup
 from pinfold.core.effects import StoreBlocks
 from pinfold.core.ids import Reason, Role, State
 from tests.cases.embedded_world import STORE, Cluster
 from tests.cases.embedded_world import id_of as key_of
-from tests.cases.story import fetched, free_all, settle, small_node, used
-from tests.directory_world import CLIENT, MANIFEST, N1, N2, N3, World, id_of, spec_of
-from tests.node_world import content, copy_id, fetch_of, read_of
+from tests.cases.helpers import fetched, free_all, settle, small_node, used
+from tests.support.directory_harness import CLIENT, MANIFEST, N1, N2, N3, World, id_of, spec_of
+from tests.support.node_harness import content, copy_id, fetch_of, read_of
 
 C1, C2 = copy_id(1), copy_id(2)
 FIVE = ("g1", "g2", "g3", "g4", "g5")
 
 
 def test_c32_partial_migration_a_load_without_room_gives_nothing_that_was_not_read() -> None:
-    """LMCache #3022. A batch load ran out of staging room after the first buffers and gave them back without ever having started
-    the read: the caller took old memory from the pool for a hit.
+    """LMCache #3022.
 
-    Here a fetch that meets a full tier has failed, whole, and can't be read. Of five groups for which there is room for three,
-    three come, verified, and two do not; nothing is reserved in vain, and with room all five come.
+    A batch load ran out of staging room after the first buffers and gave them back without ever
+    having started the read: the caller took old memory from the pool for a hit.
+
+    Here a fetch that meets a full tier has failed, whole, and can't be read. Of five groups for
+    which there is room for three, three come, verified, and two do not; nothing is reserved in
+    vain, and with room all five come.
     """
     for fits in range(3):
         node = small_node(4, fetch_chunk=1, fetches_bytes_max=1)
@@ -56,7 +69,11 @@ def test_c32_partial_migration_a_load_without_room_gives_nothing_that_was_not_re
         cluster.begin("client/b", number, GetGroup(key_of(name), keep_pin=True), 3_000)
     cluster.advance(4_000)
     replies = [cluster.reply("client/b", number) for number in range(5)]
-    outcomes = [cluster.judge(name, reply) for name, reply in zip(FIVE, replies, strict=True) if reply is not None]
+    outcomes = [
+        cluster.judge(name, reply)
+        for name, reply in zip(FIVE, replies, strict=True)
+        if reply is not None
+    ]
     assert len(outcomes) == 5
     assert outcomes.count("") == 3
     assert cluster.used() == 6
@@ -79,11 +96,14 @@ def agree(world: World, name: str) -> bool:
 
 
 def test_c35_partial_migration_of_two_writers_one_is_accepted_and_what_exists_can_be_read() -> None:
-    """Mooncake #1374 (and #727). Two processes wrote one key at once, one or both failed at the commit, and then the directory
+    """Mooncake #1374 (and #727).
+
+    Two processes wrote one key at once, one or both failed at the commit, and then the directory
     said that the key existed while reading it gave nothing.
 
-    Here the second writer joins the first. When that one fails the second may write, under a copy id of its own; a late end of
-    the first is about another copy. At every step what is located is what can be pinned.
+    Here the second writer joins the first. When that one fails the second may write, under a copy
+    id of its own; a late end of the first is about another copy. At every step what is located is
+    what can be pinned.
     """
     world = World()
     other = world.open()
@@ -117,11 +137,14 @@ def test_c35_partial_migration_of_two_writers_one_is_accepted_and_what_exists_ca
 
 
 def test_c37_partial_migration_a_pull_that_can_t_end_makes_way_for_another() -> None:
-    """Ray #31390 (fixed by #31464). A pull had made its destination when its only sources went. Restoring from the spilled copy
-    was refused, because the object was being created already; that never ended, so the waiter hung.
+    """Ray #31390 (fixed by #31464).
 
-    Here the loss of the source promotes the replica there is and ends the first move; the next one begins although the first
-    one's target is still being freed. Without a replica the wait ends in the loss being said.
+    A pull had made its destination when its only sources went. Restoring from the spilled copy was
+    refused, because the object was being created already; that never ended, so the waiter hung.
+
+    Here the loss of the source promotes the replica there is and ends the first move; the next one
+    begins although the first one's target is still being freed. Without a replica the wait ends in
+    the loss being said.
     """
     world = World(N1, N2, N3, backoff_ms=0)
     copy = world.put("G")
@@ -129,7 +152,9 @@ def test_c37_partial_migration_a_pull_that_can_t_end_makes_way_for_another() -> 
     first = world.move("G", N2)
     world.step(c.Await(CLIENT, "w", "settled", id_of("G"), first, timeout_ms=5_000))
     told = world.lost(copy).reply
-    assert [reply.message.answer.outcome for reply in told if isinstance(reply.message, Told)] == ["settled"]
+    assert [reply.message.answer.outcome for reply in told if isinstance(reply.message, Told)] == [
+        "settled"
+    ]
     assert world.role(first) is Role.FREEING
     assert world.role(replica) is Role.AUTHORITATIVE
     second = world.move("G", N2)
@@ -174,12 +199,15 @@ def owners(world: World, name: str) -> list[str]:
 
 
 def test_c38_partial_migration_a_commit_is_durable_before_the_source_lets_go() -> None:
-    """Redis #6339 (#10517). Migration flags lived on the nodes. The new owner crashed right after it had finalised and before
-    anybody else had learnt it; the old one had let go, and nobody owned the slot.
+    """Redis #6339 (#10517).
 
-    Here the directory's commit is the fact, and the source goes only after it, its grace and a second commit. A new owner that
-    dies leaves one owner all the same, or the truth that there is none; what it says when it is back under another life is
-    fenced. A replica serves meanwhile; and what the old owner still has is not let go then, and becomes the group's again.
+    Migration flags lived on the nodes. The new owner crashed right after it had finalised and
+    before anybody else had learnt it; the old one had let go, and nobody owned the slot.
+
+    Here the directory's commit is the fact, and the source goes only after it, its grace and a
+    second commit. A new owner that dies leaves one owner all the same, or the truth that there is
+    none; what it says when it is back under another life is fenced. A replica serves meanwhile; and
+    what the old owner still has is not let go then, and becomes the group's again.
     """
     for grace_ms, with_replica in ((2_000, False), (2_000, True), (20_000, False)):
         world = World(N1, N2, N3, grace_ms=grace_ms)

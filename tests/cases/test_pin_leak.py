@@ -4,8 +4,8 @@ from pinfold.core import commands as c
 from pinfold.core.answers import EvictAccepted, PrefixPinned, Released, RequestReleased
 from pinfold.core.commands import Spec
 from pinfold.core.ids import HoldId, Key, group_id
-from tests.cases.story import end_by_lease
-from tests.directory_world import BLOCK, CLIENT, LAYOUT, World, id_of
+from tests.cases.helpers import end_by_lease
+from tests.support.directory_harness import BLOCK, CLIENT, LAYOUT, World, id_of
 
 RUN = ("G1", "G2", "G3", "G4")
 
@@ -24,10 +24,14 @@ def looked_up() -> tuple[World, PrefixPinned]:
 
 
 def test_c01_pin_leak_a_look_up_gives_back_all_its_pins_and_not_only_those_it_used() -> None:
-    """LMCache #1034. A prefix look-up pins every group that matches, and only the groups that were then loaded were unpinned:
-    what was local already, or was looked up in vain, stayed pinned until the tier was full of what nobody could evict.
+    """LMCache #1034.
 
-    Here the pins are records filed under the request: one word ends them all, and if it is never said, the session's end does.
+    A prefix look-up pins every group that matches, and only the groups that were then loaded were
+    unpinned: what was local already, or was looked up in vain, stayed pinned until the tier was
+    full of what nobody could evict.
+
+    Here the pins are records filed under the request: one word ends them all, and if it is never
+    said, the session's end does.
     """
     world, pinned = looked_up()
     released = world.do(c.ReleaseRequest("L1"))
@@ -57,10 +61,13 @@ def test_c01_pin_leak_a_look_up_gives_back_all_its_pins_and_not_only_those_it_us
 
 
 def test_c03_pin_leak_an_unpin_that_names_nothing_is_refused_loudly() -> None:
-    """LMCache #3770 (fixed by #3771). The lock's key was built with the tenant's salt and the unlock's without: the unlock named
+    """LMCache #3770 (fixed by #3771).
+
+    The lock's key was built with the tenant's salt and the unlock's without: the unlock named
     nothing, did nothing, said nothing, and the real entry stayed locked until a timeout.
 
-    Here a release names a hold, not a key. One that never was is refused and changes nothing, in whatever way it is wrong.
+    Here a release names a hold, not a key. One that never was is refused and changes nothing, in
+    whatever way it is wrong.
     """
     world = World()
     ours, theirs = (spec_of_tenant(tenant) for tenant in ("A", "B"))

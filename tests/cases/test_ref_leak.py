@@ -11,15 +11,17 @@ from pinfold.core.effects import CloneInstance
 from pinfold.core.ids import NO_COPY, CopyId, Reason, Role, State, Tier
 from pinfold.core.node.allocator import count_of
 from pinfold.testing import make_sample
-from tests.cases.story import free_all, freed_of, pin_and_unpin, settle, used
-from tests.directory_world import N1, N2, STORE, World, id_of
-from tests.node_world import NodeWorld, config_of, content, copy_id, manifest_of, spec_of
+from tests.cases.helpers import free_all, freed_of, pin_and_unpin, settle, used
+from tests.support.directory_harness import N1, N2, STORE, World, id_of
+from tests.support.node_harness import NodeWorld, config_of, content, copy_id, manifest_of, spec_of
 
 C1, C5 = copy_id(1), copy_id(5)
 
 
 def pressed(copies: int = 4) -> NodeWorld:
-    """Four copies of two blocks in eight DRAM slots: the first is about to go down to SSD, and its clone waits."""
+    """Four copies of two blocks in eight DRAM slots: the first is about to go down to SSD, and its
+    clone waits.
+    """
     world = NodeWorld(config_of(local_moves_max=1, promote=False))
     world.register()
     for number in range(1, copies + 1):
@@ -29,15 +31,21 @@ def pressed(copies: int = 4) -> NodeWorld:
 
 def guards(world: NodeWorld, copy: CopyId) -> list[int]:
     state = world.node.state
-    return [state.touched.get((copy, place.instance.tier), 0) for place in state.copies[copy].places]
+    return [
+        state.touched.get((copy, place.instance.tier), 0) for place in state.copies[copy].places
+    ]
 
 
-def test_c07_ref_leak_a_copy_between_tiers_holds_its_source_once_and_lets_go_however_it_ends() -> None:
-    """LMCache #1756. A codec that changed nothing gave back the caller's buffer with one more reference, which nobody lowered.
-    Once memory was full nothing counted as evictable any more.
+def test_c07_ref_leak_a_copy_between_tiers_holds_its_source_once_and_lets_go_however_it_ends() -> (
+    None
+):
+    """LMCache #1756.
 
-    Here the one reference is the running work: it guards source and target once each, and ends with its completion, whatever
-    that is. Nothing that a tier is given is kept by it.
+    A codec that changed nothing gave back the caller's buffer with one more reference, which nobody
+    lowered. Once memory was full nothing counted as evictable any more.
+
+    Here the one reference is the running work: it guards source and target once each, and ends with
+    its completion, whatever that is. Nothing that a tier is given is kept by it.
     """
     ends: list[Callable[[NodeWorld, CloneInstance], object]] = [
         NodeWorld.complete,
@@ -75,11 +83,15 @@ def test_c07_ref_leak_a_copy_between_tiers_holds_its_source_once_and_lets_go_how
 
 
 def test_c08_ref_leak_a_write_to_the_slow_tier_that_fails_gives_everything_back() -> None:
-    """LMCache #3554. The background writer gave back its reference, its pending mark and its room after a write that succeeded,
-    and only then: after an I/O error the memory leaked, the key could never be stored again and the disk looked fuller.
+    """LMCache #3554.
 
-    Here: a demotion that fails leaves the copy where it was, and no slot taken below; it is tried again later. A spill to a
-    store that fails leaves the store's count as it was, once the half-made object has gone, and may be asked for again.
+    The background writer gave back its reference, its pending mark and its room after a write that
+    succeeded, and only then: after an I/O error the memory leaked, the key could never be stored
+    again and the disk looked fuller.
+
+    Here: a demotion that fails leaves the copy where it was, and no slot taken below; it is tried
+    again later. A spill to a store that fails leaves the store's count as it was, once the
+    half-made object has gone, and may be asked for again.
     """
     for reason in (Reason.FAILED, Reason.NO_SPACE):
         world = pressed()
@@ -133,11 +145,15 @@ def takes_too_long(world: World, move: CopyId) -> None:
 
 
 def test_c09_ref_leak_a_move_whose_target_vanishes_leaves_no_hold_on_its_source() -> None:
-    """Mooncake #3402 (fixed by #3443). Beginning a move took a hold on the source. When the target had gone before the end, the
-    error branch erased the task and gave back the quota, not the hold: nobody could ever drop it, and the copy stayed busy.
+    """Mooncake #3402 (fixed by #3443).
 
-    Here what a move keeps of its source is in the one record: every way of ending it gives back source and room in that commit,
-    a late word about it is refused, and nothing is left for time to do.
+    Beginning a move took a hold on the source. When the target had gone before the end, the error
+    branch erased the task and gave back the quota, not the hold: nobody could ever drop it, and the
+    copy stayed busy.
+
+    Here what a move keeps of its source is in the one record: every way of ending it gives back
+    source and room in that commit, a late word about it is refused, and nothing is left for time to
+    do.
     """
     for vanish in (lapses, comes_back_empty, fails, is_cancelled, takes_too_long):
         world = World()

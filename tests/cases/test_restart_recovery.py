@@ -8,19 +8,22 @@ from pinfold.core.ids import Peer, Role, State
 from pinfold.core.reports import Register
 from tests.cases.embedded_world import Cluster, put_of
 from tests.cases.embedded_world import id_of as key_of
-from tests.cases.story import beat_all, settle, used
-from tests.directory_world import MANIFEST, N1, N2, World, id_of, spec_of
-from tests.node_world import NodeWorld, copy_id, read_of
+from tests.cases.helpers import beat_all, settle, used
+from tests.support.directory_harness import MANIFEST, N1, N2, World, id_of, spec_of
+from tests.support.node_harness import NodeWorld, copy_id, read_of
 
 MANY = 300
 
 
 def test_c56_restart_all_sealed_groups_are_there_again_whatever_time_has_passed() -> None:
-    """Mooncake #3761 (#3771). A snapshot was read back correctly and then every object was erased, because its stored read lease,
-    an instant of the wall clock, was over after the restart. The tests had a switch that left out just this step.
+    """Mooncake #3761 (#3771).
 
-    Here an expired lease ends holds, not groups. 300 sealed groups are all there an hour later, through the one way of starting
-    there is; what was being written by somebody who is gone is not.
+    A snapshot was read back correctly and then every object was erased, because its stored read
+    lease, an instant of the wall clock, was over after the restart. The tests had a switch that
+    left out just this step.
+
+    Here an expired lease ends holds, not groups. 300 sealed groups are all there an hour later,
+    through the one way of starting there is; what was being written by somebody who is gone is not.
     """
     cluster = Cluster("n1", slots=1_024, cluster={"checks": False})
     for number in range(MANY):
@@ -51,11 +54,15 @@ def test_c56_restart_all_sealed_groups_are_there_again_whatever_time_has_passed(
 
 
 def test_c61_restart_a_node_that_comes_back_under_its_name_is_not_taken_for_what_it_was() -> None:
-    """Mooncake #501. A node that was declared dead, or was restarted under its old name, came back before its old entries had
-    gone. Taking its memory for new data while old entries still pointed into it mixed the two.
+    """Mooncake #501.
 
-    Here coming back is a new incarnation. Nothing is placed there before its first whole inventory; what its earlier life still
-    says has no effect; and a copy id of before is never given to anything else.
+    A node that was declared dead, or was restarted under its old name, came back before its old
+    entries had gone. Taking its memory for new data while old entries still pointed into it mixed
+    the two.
+
+    Here coming back is a new incarnation. Nothing is placed there before its first whole inventory;
+    what its earlier life still says has no effect; and a copy id of before is never given to
+    anything else.
     """
     world = World(N1, N2)
     copy = world.put("G", N1)
@@ -75,7 +82,8 @@ def test_c61_restart_a_node_that_comes_back_under_its_name_is_not_taken_for_what
     hold = world.pin("G")
     world.do(c.Unpin(hold))
 
-    # The process is another one: the earlier registration is closed first, and its copies are not there.
+    # The process is another one: the earlier registration is closed first, and its copies are not
+    # there.
     second = world.incarnation(N1)
     move = world.move("F", N1)
     world.register(N1, boot="b2", ready=False)
@@ -93,7 +101,8 @@ def test_c61_restart_a_node_that_comes_back_under_its_name_is_not_taken_for_what
     beat_all(world)
     assert used(world, N1) == 1
 
-    # What the first process has still said comes late: it is not taken for a third one, and the second goes on.
+    # What the first process has still said comes late: it is not taken for a third one, and the
+    # second goes on.
     world.changes_nothing(Register(N1, "b1", Peer("node/n1"), 100))
     assert isinstance(world.beat(N1), orders.HeartbeatSeen)
 

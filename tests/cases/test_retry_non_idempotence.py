@@ -5,19 +5,22 @@ from pinfold.core import events, orders, reports
 from pinfold.core.answers import MoveAccepted
 from pinfold.core.effects import StoreBlocks, VerifyInstance
 from pinfold.core.ids import Reason, Role, State
-from tests.cases.story import fetched, freed_of, settle, small_node
-from tests.directory_world import N1, N2, N3, OTHER_MANIFEST, World, id_of
-from tests.node_world import content, copy_id, fetch_of, manifest_of
+from tests.cases.helpers import fetched, freed_of, settle, small_node
+from tests.support.directory_harness import N1, N2, N3, OTHER_MANIFEST, World, id_of
+from tests.support.node_harness import content, copy_id, fetch_of, manifest_of
 
 C1, C2 = copy_id(1), copy_id(2)
 
 
 def test_c40_retry_a_move_that_is_said_again_has_no_second_effect_and_overwrites_nothing() -> None:
-    """Redis #5708. A retried migration of a key meets its own earlier success at the target, or somebody else's newer value. The
-    tool now compares: equal ends the move, different stops it.
+    """Redis #5708.
 
-    Here the retry is the same number and gets the same answer; the worker's copy has an id of its own, so that a job ordered
-    again finds what it made before; and what another writer has put there has another id, epoch and manifest.
+    A retried migration of a key meets its own earlier success at the target, or somebody else's
+    newer value. The tool now compares: equal ends the move, different stops it.
+
+    Here the retry is the same number and gets the same answer; the worker's copy has an id of its
+    own, so that a job ordered again finds what it made before; and what another writer has put
+    there has another id, epoch and manifest.
     """
     world = World(N1, N2, N3)
     world.put("G")
@@ -69,10 +72,14 @@ def test_c40_retry_a_move_that_is_said_again_has_no_second_effect_and_overwrites
 
 
 def test_c77_retry_a_completion_that_is_told_twice_is_counted_and_changes_nothing() -> None:
-    """vLLM #51786 (also #53079). Two backends told the end of one load in different steps, and the second one met an assertion
-    that took the engine down; a maintainer holds that a duplicate is somebody's bug and should not be hidden.
+    """vLLM #51786 (also #53079).
 
-    Here it is neither a crash nor hidden: refused as stale, counted, and in a run without faults the counter stays zero.
+    Two backends told the end of one load in different steps, and the second one met an assertion
+    that took the engine down; a maintainer holds that a duplicate is somebody's bug and should not
+    be hidden.
+
+    Here it is neither a crash nor hidden: refused as stale, counted, and in a run without faults
+    the counter stays zero.
     """
     world = World(N1, N2)
     copy = world.put("G")
@@ -97,7 +104,8 @@ def test_c77_retry_a_completion_that_is_told_twice_is_counted_and_changes_nothin
     node.complete(store)
     node.changes_nothing(events.BlocksStored(store.job, C1))
     verify = node.work(VerifyInstance)
-    node.changes_nothing(events.BlocksStored(verify.job, C1))  # of another kind than the work that runs
+    # Of another kind than the work that runs.
+    node.changes_nothing(events.BlocksStored(verify.job, C1))
     node.changes_nothing(events.InstanceVerified(verify.job, C2, b""))  # of another copy
     node.complete(verify)
     node.changes_nothing(events.InstanceVerified(verify.job, C1, manifest_of("G")))

@@ -19,15 +19,39 @@ from pinfold.transport.codec import decode, encode
 from pinfold.transport.envelope import Hello
 from pinfold.transport.zmq import ClientWire, ServerWire
 from tests.cases import zmq_world
-from tests.wiring import PATIENT, raw_dealer, stat
+from tests.support.zmq_harness import PATIENT, raw_dealer, stat
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 
-WORDS = ("pickle", "marshal", "shelve", "dill", "yaml", "joblib", "load", "eval", "exec", "compile", "__import__")
+WORDS = (
+    "pickle",
+    "marshal",
+    "shelve",
+    "dill",
+    "yaml",
+    "joblib",
+    "load",
+    "eval",
+    "exec",
+    "compile",
+    "__import__",
+)
 EXECUTES = {
-    "pickle", "marshal", "shelve", "dill", "cloudpickle", "jsonpickle", "yaml", "joblib", "torch.load", "numpy.load",
-    "eval", "exec", "compile", "__import__",
-}  # fmt: skip
+    "pickle",
+    "marshal",
+    "shelve",
+    "dill",
+    "cloudpickle",
+    "jsonpickle",
+    "yaml",
+    "joblib",
+    "torch.load",
+    "numpy.load",
+    "eval",
+    "exec",
+    "compile",
+    "__import__",
+}
 
 
 class Marker:
@@ -42,27 +66,36 @@ class Marker:
 
 def hostile(marker: Path) -> list[list[bytes]]:
     """Messages that nobody should be able to make anything of."""
-    write = encode(requests.Write(Peer("x"), "t", CopyId(0, 1, 0), (0,), (0,), (b"abc",)), "client/x")
+    write = encode(
+        requests.Write(Peer("x"), "t", CopyId(0, 1, 0), (0,), (0,), (b"abc",)), "client/x"
+    )
     head = bytes(encode(stat(1), "client/x")[0])
     return [
         [pickle.dumps(Marker(marker))],
         [b"PF\x01\x00" + pickle.dumps(Marker(marker))],
-        [b""], [b"\x00" * 1_000], [head[:-3]], [head, b"more"], [head] * 6,
+        [b""],
+        [b"\x00" * 1_000],
+        [head[:-3]],
+        [head, b"more"],
+        [head] * 6,
         [b"PF\x01\x00" + b"\x91" * 100_000],
         [b"PF\x01\x00" + b"\xdd\xff\xff\xff\xff"],
         [b"PF\x01\x00" + b"\xc6\xff\xff\xff\xff"],
         [bytes(write[0]).replace(b"abc", b"ab")],
         [head.replace(b"NodeStat", b"NodeStot")],
-    ]  # fmt: skip
+    ]
 
 
 def test_c103_security_bytes_from_the_network_are_data(tmp_path: Path) -> None:
-    """vLLM #17192. A transfer socket listened on every interface and unpickled what it got: whoever could reach the port could
-    run code. The same was found later in several other serving projects.
+    """vLLM #17192.
 
-    Here a closed schema decides what bytes mean, and what does not fit is counted and dropped; frames above a limit cost their
-    sender the connection. Nothing listens beyond the loopback unless it is told to, strangers leave no state behind, and
-    nothing on any path of ours can execute what it reads.
+    A transfer socket listened on every interface and unpickled what it got: whoever could reach the
+    port could run code. The same was found later in several other serving projects.
+
+    Here a closed schema decides what bytes mean, and what does not fit is counted and dropped;
+    frames above a limit cost their sender the connection. Nothing listens beyond the loopback
+    unless it is told to, strangers leave no state behind, and nothing on any path of ours can
+    execute what it reads.
     """
     marker = tmp_path / "marker"
     limits = attrs.evolve(PATIENT, frame_bytes_max=2 * MIB, head_bytes_max=MIB)
@@ -73,7 +106,9 @@ def test_c103_security_bytes_from_the_network_are_data(tmp_path: Path) -> None:
         messages = hostile(marker)
         for frames in messages:
             dealer.send_multipart(frames)
-        zmq_world.run(server, until=lambda _: sum(server.counters.problems.values()) >= len(messages))
+        zmq_world.run(
+            server, until=lambda _: sum(server.counters.problems.values()) >= len(messages)
+        )
         assert not marker.exists()
         assert len(server._seats.all()) == 0
         stranger = raw_dealer(stack, server.address)
@@ -109,18 +144,26 @@ def names_in(tree: ast.AST) -> list[str]:
             names.append(node.module or "")
         elif isinstance(node, ast.Call) and isinstance(node.func, ast.Name):
             names.append(node.func.id)
-        elif isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute) and isinstance(node.func.value, ast.Name):
+        elif (
+            isinstance(node, ast.Call)
+            and isinstance(node.func, ast.Attribute)
+            and isinstance(node.func.value, ast.Name)
+        ):
             names.append(f"{node.func.value.id}.{node.func.attr}")
     return names
 
 
 def test_c103_security_nothing_of_ours_can_execute_what_it_reads() -> None:
-    """The static half: no module of the packages that bytes pass through imports or calls what turns bytes into code."""
+    """The static half: no module of the packages that bytes pass through imports or calls what
+    turns bytes into code.
+    """
     wrong = []
-    for folder in ("core", "packing", "backends", "transport", "pinfold"):
+    for folder in ("core", "backends", "transport", "pinfold"):
         for path in sorted((ROOT / folder).rglob("*.py")):
             text = path.read_text()
             if any(word in text for word in WORDS):
                 found = EXECUTES & {*names_in(ast.parse(text))}
                 wrong += [f"{folder}/{path.name}: {name}" for name in found]
-    assert wrong == ["packing/__init__.py: exec"], "which compiles the names of our own fields, and nothing that it reads"
+    assert wrong == ["pinfold/packing/packer.py: exec"], (
+        "which compiles the names of our own fields, and nothing that it reads"
+    )

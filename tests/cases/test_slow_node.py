@@ -6,19 +6,22 @@ from pinfold.core.answers import MoveAccepted
 from pinfold.core.effects import StoreBlocks
 from pinfold.core.ids import Role, State, Tier
 from pinfold.core.reports import Heartbeat
-from tests.cases.story import end_by_lease, fetched, free_all, freed_of, small_node, used
-from tests.directory_world import CLIENT, N1, N2, World, id_of, spec_of
-from tests.node_world import READER, copy_id, fetch_of, manifest_of, read_of
+from tests.cases.helpers import end_by_lease, fetched, free_all, freed_of, small_node, used
+from tests.support.directory_harness import CLIENT, N1, N2, World, id_of, spec_of
+from tests.support.node_harness import READER, copy_id, fetch_of, manifest_of, read_of
 
 C1, C2, C3 = copy_id(1), copy_id(2), copy_id(3)
 
 
 def test_c86_slow_node_a_holder_that_has_stopped_reading_costs_others_little_and_is_named() -> None:
-    """memcached #1239. A client that had stopped reading kept its reference to a large item, and the page mover tried the busy
-    item again and again and burned a core.
+    """memcached #1239.
 
-    Here the refusal names the hold; who makes room takes others, looks again at a bounded rate, and at once when the hold ends;
-    the holder's lease ends it. Tries of a move that fail are spaced by a back-off that grows.
+    A client that had stopped reading kept its reference to a large item, and the page mover tried
+    the busy item again and again and burned a core.
+
+    Here the refusal names the hold; who makes room takes others, looks again at a bounded rate, and
+    at once when the hold ends; the holder's lease ends it. Tries of a move that fail are spaced by
+    a back-off that grows.
     """
     world = World(N1, capacity=10, backoff_ms=100, high=850, low=800)
     for number in range(10):
@@ -45,7 +48,9 @@ def test_c86_slow_node_a_holder_that_has_stopped_reading_costs_others_little_and
     world.renew()
     end_by_lease(world, slow, world.session)
     assert all(hold not in world.state.holds for hold in holds)
-    assert isinstance(world.do(c.Move(id_of("g0"), N2)), MoveAccepted) or not world.is_in("g0", State.LOCAL)
+    assert isinstance(world.do(c.Move(id_of("g0"), N2)), MoveAccepted) or not world.is_in(
+        "g0", State.LOCAL
+    )
 
     tried = World(N1, N2, backoff_ms=100)
     tried.put("G")
@@ -69,11 +74,14 @@ def test_c86_slow_node_a_holder_that_has_stopped_reading_costs_others_little_and
 
 
 def test_c87_slow_node_a_large_group_comes_in_pieces_between_which_the_node_answers() -> None:
-    """Redis #3396. One huge key was moved as one message. Its receiver was busy for so long that it missed its heartbeats and
-    was declared dead in the middle of the move.
+    """Redis #3396.
 
-    Here a group comes in pieces of a named number of blocks, and none is asked for before the last one is stored. In between
-    the node beats, answers and serves; declared dead all the same, it is the move that ends, and what it has of it is freed.
+    One huge key was moved as one message. Its receiver was busy for so long that it missed its
+    heartbeats and was declared dead in the middle of the move.
+
+    Here a group comes in pieces of a named number of blocks, and none is asked for before the last
+    one is stored. In between the node beats, answers and serves; declared dead all the same, it is
+    the move that ends, and what it has of it is freed.
     """
     node = small_node(80, fetch_chunk=4, fetches_bytes_max=1, group_slots=64)
     node.put(C2, "small")

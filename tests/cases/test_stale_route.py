@@ -12,21 +12,24 @@ from pinfold.core.ids import CopyId, Reason, Role
 from pinfold.core.reports import CopyLost
 from tests.cases.embedded_world import Cluster, readable
 from tests.cases.embedded_world import id_of as key_of
-from tests.cases.story import free_all, settle, small_node
-from tests.client_world import COPY, Script, hold_of, put_of, route_of
-from tests.directory_world import MANIFEST, N1, N2, N3, World, id_of
-from tests.node_world import copy_id, read_of
+from tests.cases.helpers import free_all, settle, small_node
+from tests.support.client_harness import COPY, Script, hold_of, put_of, route_of
+from tests.support.directory_harness import MANIFEST, N1, N2, N3, World, id_of
+from tests.support.node_harness import copy_id, read_of
 
 C1 = copy_id(1)
 CROWD = 50
 
 
 def test_c43_stale_route_a_copy_that_its_node_has_lost_is_missed_once_and_then_known() -> None:
-    """Mooncake #1570 (also sglang #31315). A node's own quota removed files and told nobody. Reads were sent to files that did
-    not exist, the entry outlived the last copy, and each request for it paid the full timeout again.
+    """Mooncake #1570 (also sglang #31315).
 
-    Here a node removes nothing by itself, and tells a loss in the step in which it finds it. Fifty readers of one ghost get
-    their answers at once, none of them waits for a timeout, and the next one costs no read at all.
+    A node's own quota removed files and told nobody. Reads were sent to files that did not exist,
+    the entry outlived the last copy, and each request for it paid the full timeout again.
+
+    Here a node removes nothing by itself, and tells a loss in the step in which it finds it. Fifty
+    readers of one ghost get their answers at once, none of them waits for a timeout, and the next
+    one costs no read at all.
     """
     cluster = Cluster("n1")
     copy = cluster.put("G").copy
@@ -71,18 +74,26 @@ def test_c43_stale_route_a_copy_that_its_node_has_lost_is_missed_once_and_then_k
 
 
 def test_c44_stale_route_a_snapshot_carries_its_own_place_in_the_order_of_events() -> None:
-    """Dynamo #7072. After a gap a router pulled a full dump whose entries had made-up numbers from zero, took these for its own
-    place in the stream, fell behind, and saw the next real event as a gap again, for ever.
+    """Dynamo #7072.
 
-    Here an inventory says which order it was taken after. What was ordered later is not judged by its absence; what was ordered
-    before is. A snapshot that arrives late, or in part, never takes the place back. A client's routes carry a revision.
+    After a gap a router pulled a full dump whose entries had made-up numbers from zero, took these
+    for its own place in the stream, fell behind, and saw the next real event as a gap again, for
+    ever.
+
+    Here an inventory says which order it was taken after. What was ordered later is not judged by
+    its absence; what was ordered before is. A snapshot that arrives late, or in part, never takes
+    the place back. A client's routes carry a revision.
     """
     world = World(N1, N2)
     first = world.put("G1")
     later = world.create("G2")  # a second order to the node
     number = world.state.numbers[later.node]
     node = later.node
-    world.inventory(node, [entry for entry in world.entries(node) if entry.copy != later.copy], number=number - 1)
+    world.inventory(
+        node,
+        [entry for entry in world.entries(node) if entry.copy != later.copy],
+        number=number - 1,
+    )
     assert world.role(later.copy) is Role.INCOMING  # ordered after that inventory
     sent = len(world.orders(orders.Reserve))
     world.inventory(node, [entry for entry in world.entries(node) if entry.copy != later.copy])
@@ -117,12 +128,16 @@ def test_c44_stale_route_a_snapshot_carries_its_own_place_in_the_order_of_events
     assert old != COPY != new
 
 
-def test_c45_stale_route_one_absent_item_does_not_stop_a_batch_and_one_slow_end_stops_nobody() -> None:
-    """Dynamo #14652. One missing block in a batch of deletes ended the rest of it, which left stale locations; removing a worker
-    held a lock through a slow cleanup, so that nobody could register.
+def test_c45_stale_route_one_absent_item_does_not_stop_a_batch_and_one_slow_end_stops_nobody() -> (
+    None
+):
+    """Dynamo #14652.
 
-    Here each item of a batch has its own answer, and each fact of a report its own fate. A node that is emptied is emptied in
-    bounded pieces, and another one registers in between.
+    One missing block in a batch of deletes ended the rest of it, which left stale locations;
+    removing a worker held a lock through a slow cleanup, so that nobody could register.
+
+    Here each item of a batch has its own answer, and each fact of a report its own fate. A node
+    that is emptied is emptied in bounded pieces, and another one registers in between.
     """
     world = World(N1, N2, N3)
     copies = {name: world.put(name) for name in ("G1", "G3")}
@@ -139,7 +154,11 @@ def test_c45_stale_route_one_absent_item_does_not_stop_a_batch_and_one_slow_end_
     assert world.send(command) == answer
     world.sequences[world.session] = command.sequence
     again = world.do(batch)
-    assert [item.refusal.reason for item in again.items] == ["AlreadyEvicting", "UnknownGroup", "AlreadyEvicting"]
+    assert [item.refusal.reason for item in again.items] == [
+        "AlreadyEvicting",
+        "UnknownGroup",
+        "AlreadyEvicting",
+    ]
     assert world.role(replica) is Role.FREEING
     never = CopyId(0, 1, 7)
     world.report(N1, *(reports.Freed(copy) for copy in (copies["G1"], never, copies["G3"])))

@@ -16,19 +16,21 @@ from pinfold.core.client.pacing import BreakerLimits
 from pinfold.core.ids import MovePolicy, Role, State, Tier
 from tests.cases.embedded_world import Cluster, put_of
 from tests.cases.embedded_world import id_of as key_of
-from tests.cases.story import free_all, settle
-from tests.client_world import Script, blocks_of, pinned, route_of
-from tests.client_world import put_of as client_put
-from tests.directory_world import N1, STORE, World, id_of
+from tests.cases.helpers import free_all, settle
+from tests.support.client_harness import Script, blocks_of, pinned, route_of
+from tests.support.client_harness import put_of as client_put
+from tests.support.directory_harness import N1, STORE, World, id_of
 
 TWO_TIERS = ((Tier.DRAM, 32), (Tier.SSD, 32))
 
 
 def test_c79_tier_failure_a_file_that_vanished_is_a_miss_and_not_the_end(tmp_path: Path) -> None:
-    """LMCache #1313 (#3622). A cache file vanished from the disk, and the error of reading it went up and stopped the engine.
+    """LMCache #1313 (#3622). A cache file vanished from the disk, and the error of reading it went
+    up and stopped the engine.
 
-    Here it ends as the loss of one copy: told, counted, its room given back. The others are served, also while a whole tier
-    fails, which costs nobody a copy; and what comes back from a disk is what was verified.
+    Here it ends as the loss of one copy: told, counted, its room given back. The others are served,
+    also while a whole tier fails, which costs nobody a copy; and what comes back from a disk is
+    what was verified.
     """
     folder = tmp_path / "ssd"
     tiers: dict[Tier, Any] = {}
@@ -72,11 +74,14 @@ def test_c79_tier_failure_a_file_that_vanished_is_a_miss_and_not_the_end(tmp_pat
 
 
 def test_c81_tier_failure_who_does_not_answer_is_asked_less_and_less() -> None:
-    """LMCache #764. With the remote store down each request tried it and paid the whole time of all retries. A probe now switches
-    the tier off and on.
+    """LMCache #764.
 
-    Here a peer that fails is let alone for a growing pause: calls to it are answered at once. One probe decides; what it says
-    later is believed by copy id only. A store that fails is asked again under a back-off that grows.
+    With the remote store down each request tried it and paid the whole time of all retries. A probe
+    now switches the tier off and on.
+
+    Here a peer that fails is let alone for a growing pause: calls to it are answered at once. One
+    probe decides; what it says later is believed by copy id only. A store that fails is asked again
+    under a back-off that grows.
     """
     limits = BreakerLimits(failures=3, pause_ms=1_000, pause_max_ms=8_000)
     put = client_put("g")
@@ -134,18 +139,24 @@ def test_c81_tier_failure_who_does_not_answer_is_asked_less_and_less() -> None:
 
 
 def test_c82_tier_failure_a_medium_that_is_smaller_than_it_was_said_to_be_gives_one_error() -> None:
-    """DingoCache #83. Eviction was started by the logical budget. The disk was full before that (others wrote there as well), so
-    every write failed for ever and eviction never began.
+    """DingoCache #83.
 
-    Here a write that the medium refuses is one typed refusal, in bounded time; books, holds and other groups are as before. The
-    node tells what is short, which counts against its capacity: eviction begins by itself as soon as something may go, and the
-    next write succeeds. When the medium has room again, the next inventory lifts the shortfall.
+    Eviction was started by the logical budget. The disk was full before that (others wrote there as
+    well), so every write failed for ever and eviction never began.
+
+    Here a write that the medium refuses is one typed refusal, in bounded time; books, holds and
+    other groups are as before. The node tells what is short, which counts against its capacity:
+    eviction begins by itself as soon as something may go, and the next write succeeds. When the
+    medium has room again, the next inventory lifts the shortfall.
     """
     tier = MemoryTier(capacity_bytes=5 * 32)
-    cluster = Cluster("n1", slots=32, tiers_of=lambda _: {Tier.DRAM: tier}, cluster={"inventory_ms": 60_000})
+    cluster = Cluster(
+        "n1", slots=32, tiers_of=lambda _: {Tier.DRAM: tier}, cluster={"inventory_ms": 60_000}
+    )
     held = [cluster.put(f"g{number}", keep_pin=True).hold for number in range(5)]
     before = cluster.used()
-    # the medium says no; then the directory knows, and the caller waits for room as long as it likes
+    # the medium says no; then the directory knows, and the caller waits for room as long as it
+    # likes
     for at_most in (5_000, 10_000, 10_000):
         began = cluster.now
         reply = cluster.call("client/a", put_of("one more"))

@@ -5,7 +5,7 @@ import threading
 import weakref
 from itertools import permutations
 
-from pinfold.backends.tiers.bytework import ThreadedByteWork
+from pinfold.backends.tiers.executor import ThreadedByteWork
 from pinfold.backends.tiers.memory_tier import MemoryTier
 from pinfold.core import events, orders, reports, requests
 from pinfold.core.effects import LoadBlocks, ReleaseInstance, StoreBlocks, VerifyInstance
@@ -14,10 +14,10 @@ from pinfold.core.events import BlocksStored, InstanceVerified
 from pinfold.core.ids import Peer, Reason, Tier
 from pinfold.core.reports import Register
 from pinfold.testing import make_sample
-from tests.bytework_world import settle as settle_work
-from tests.cases.story import fetched, freed_of, slots_of, small_node
-from tests.directory_world import N1, World
-from tests.node_world import (
+from tests.cases.helpers import fetched, freed_of, slots_of, small_node
+from tests.support.directory_harness import N1, World
+from tests.support.executor_harness import settle as settle_work
+from tests.support.node_harness import (
     C9,
     WRITER,
     content,
@@ -26,17 +26,23 @@ from tests.node_world import (
     manifest_of,
     read_of,
     write_of,
-)  # fmt: skip
-from tests.node_world import N2 as PEER
+)
+from tests.support.node_harness import N2 as PEER
 
 C1, C2, C3, C4 = (copy_id(number) for number in range(1, 5))
 
 
-def test_c24_use_after_free_bytes_are_in_use_until_the_last_step_that_writes_them_has_ended() -> None:
-    """vLLM #45357. Two steps ran ahead; the first one's result ended the request and freed its blocks while the second was still
-    writing them, and a block that came over the network was overwritten by a request that was over.
+def test_c24_use_after_free_bytes_are_in_use_until_the_last_step_that_writes_them_has_ended() -> (
+    None
+):
+    """vLLM #45357.
 
-    Each step in flight is a guard here, whether the node's process writes or the engine does through mapped memory.
+    Two steps ran ahead; the first one's result ended the request and freed its blocks while the
+    second was still writing them, and a block that came over the network was overwritten by a
+    request that was over.
+
+    Each step in flight is a guard here, whether the node's process writes or the engine does
+    through mapped memory.
     """
     node = small_node(4)
     node.reserve(C1, "G")
@@ -77,11 +83,14 @@ def test_c24_use_after_free_bytes_are_in_use_until_the_last_step_that_writes_the
 
 
 def test_c25_use_after_free_a_write_that_waits_in_a_queue_keeps_its_slot() -> None:
-    """Squid #444. A write for entry A waited in a disk queue; A was aborted and its slot returned; B took the slot and was
-    written; then A's old write ran, over B.
+    """Squid #444.
 
-    Here the queued write is itself the guard: B gets other slots, or none, and its bytes are right in every order of execution.
-    The same for a queued read of a reader who has gone: its source is not reused under it.
+    A write for entry A waited in a disk queue; A was aborted and its slot returned; B took the slot
+    and was written; then A's old write ran, over B.
+
+    Here the queued write is itself the guard: B gets other slots, or none, and its bytes are right
+    in every order of execution. The same for a queued read of a reader who has gone: its source is
+    not reused under it.
     """
     for order in permutations(("A writes", "B writes", "free")):
         node = small_node(4)
@@ -125,11 +134,14 @@ def test_c25_use_after_free_a_write_that_waits_in_a_queue_keeps_its_slot() -> No
 
 
 def test_c26_use_after_free_a_handle_is_of_one_registration_and_not_of_a_name() -> None:
-    """NIXL #2027 and #2051. A prepared transfer remembered its peer by name; the peer went and came back under that name, and
-    posting the old handle used registration data that were freed.
+    """NIXL #2027 and #2051.
 
-    Here a peer's guard carries the incarnation of its registration. The word that one is over ends its guards and no others; a
-    handle of the earlier one is unknown, and a fetch from it ends with a failure that says so.
+    A prepared transfer remembered its peer by name; the peer went and came back under that name,
+    and posting the old handle used registration data that were freed.
+
+    Here a peer's guard carries the incarnation of its registration. The word that one is over ends
+    its guards and no others; a handle of the earlier one is unknown, and a fetch from it ends with
+    a failure that says so.
     """
     node = small_node(8)
     node.put(C1, "G")
@@ -139,7 +151,8 @@ def test_c26_use_after_free_a_handle_is_of_one_registration_and_not_of_a_name() 
     old, new = (answer.guard for answer in node.answers(requests.Guarded))
     node.step(orders.PeerGone(0, 1, PEER, 5))
     node.refused(requests.Let(peer, "let", old), "UnknownGuard")
-    node.changes_nothing(orders.PeerGone(0, 1, PEER, 5))  # told twice, or late: the newer registration is untouched
+    # Told twice, or late: the newer registration is untouched.
+    node.changes_nothing(orders.PeerGone(0, 1, PEER, 5))
     node.order(orders.Free(C1))
     assert not node.running(ReleaseInstance)
     node.refused(requests.Acquire(peer, "again", "peer:n2/5", C1), "Freeing")
@@ -160,7 +173,8 @@ def test_c26_use_after_free_a_handle_is_of_one_registration_and_not_of_a_name() 
     node.complete_all()
     assert node.facts()[-1] == reports.CopyDone(C3, manifest_of("H"))
 
-    # The directory: the same boot announced again is the same registration, and nobody is told that a peer has gone.
+    # The directory: the same boot announced again is the same registration, and nobody is told that
+    # a peer has gone.
     world = World()
     first = world.incarnation(N1)
     world.step(Register(N1, "b1", Peer("node/n1"), 100))
@@ -189,18 +203,24 @@ class Device(MemoryTier):
 
 
 def test_c42_use_after_free_a_staging_buffer_is_not_lent_again_before_its_copy_has_run() -> None:
-    """TensorRT-LLM #15546 (and PyTorch #130785, #86264). An asynchronous copy reads its source when it runs, not when it is
-    queued. One staging buffer served step after step and was overwritten first; or the last reference to a pinned source died.
+    """TensorRT-LLM #15546 (and PyTorch #130785, #86264).
 
-    The device here is a thread that runs when told to. The queued work keeps its buffers alive until then and lets go after;
-    the verification of what it wrote waits behind it.
+    An asynchronous copy reads its source when it runs, not when it is queued. One staging buffer
+    served step after step and was overwritten first; or the last reference to a pinned source died.
+
+    The device here is a thread that runs when told to. The queued work keeps its buffers alive
+    until then and lets go after; the verification of what it wrote waits behind it.
     """
     device, sample = Device(), make_sample(1)
     work = ThreadedByteWork({Tier.SSD: device}, workers=2)
     try:
         pool = [Staging(block) for block in sample.data]
         lent = [weakref.ref(buffer) for buffer in pool]
-        work.submit(StoreBlocks(1, sample.instance, sample.spec, sample.blocks, sample.checksums, tuple(pool)))
+        work.submit(
+            StoreBlocks(
+                1, sample.instance, sample.spec, sample.blocks, sample.checksums, tuple(pool)
+            )
+        )
         work.submit(VerifyInstance(2, sample.instance, sample.spec, sample.manifest))
         del pool
         gc.collect()
@@ -208,7 +228,10 @@ def test_c42_use_after_free_a_staging_buffer_is_not_lent_again_before_its_copy_h
         assert work.poll() == []
         device.run.set()
         done = settle_work(work, 2)
-        assert done == [BlocksStored(1, sample.copy), InstanceVerified(2, sample.copy, sample.manifest)]
+        assert done == [
+            BlocksStored(1, sample.copy),
+            InstanceVerified(2, sample.copy, sample.manifest),
+        ]
         gc.collect()
         assert all(ref() is None for ref in lent)
         work.submit(LoadBlocks(3, sample.instance, sample.spec, sample.blocks))
@@ -216,7 +239,8 @@ def test_c42_use_after_free_a_staging_buffer_is_not_lent_again_before_its_copy_h
         assert isinstance(loaded, events.BlocksLoaded)
         work.submit(ReleaseInstance(4, sample.instance))
         settle_work(work, 1)
-        assert tuple(bytes(block) for block in loaded.data) == sample.data  # the reader's own, whatever becomes of the slots
+        # The reader's own, whatever becomes of the slots.
+        assert tuple(bytes(block) for block in loaded.data) == sample.data
     finally:
         device.run.set()
         assert work.close()

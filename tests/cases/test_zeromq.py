@@ -13,8 +13,8 @@ import zmq
 
 from pinfold.core import commands as c
 from pinfold.core import orders, requests
-from pinfold.core.agreement import audit
 from pinfold.core.answers import Answered, Created
+from pinfold.core.audit import audit
 from pinfold.core.client import Client
 from pinfold.core.client.calls import AskNode, Call, Done
 from pinfold.core.client.state import ClientConfig
@@ -26,7 +26,7 @@ from pinfold.transport.zmq import ClientWire, ServerWire
 from tests.cases import zmq_world
 from tests.cases.embedded_world import put_of
 from tests.cases.zmq_world import Party, directory_at, new_store, node_at, turn_all
-from tests.wiring import PATIENT, blocks, let_go, stat
+from tests.support.zmq_harness import PATIENT, blocks, let_go, stat
 
 pytestmark = pytest.mark.processes
 
@@ -40,7 +40,9 @@ def opened(directory: Party) -> int:
     return session
 
 
-def written(directory: Party, node: Party, session: int, number: int, *, loses: bool = False) -> CopyId:
+def written(
+    directory: Party, node: Party, session: int, number: int, *, loses: bool = False
+) -> CopyId:
     """One group, made by hand through both machines; the order goes over the wire."""
     put = put_of(f"g{number}")
     command = c.Command(ME, session, number, number, c.Create(put.spec))  # type: ignore[arg-type]
@@ -62,11 +64,13 @@ def is_local(directory: Party, copy: CopyId) -> bool:
 
 
 def test_c47_zeromq_what_was_said_before_the_connection_worked_is_noticed_as_missing() -> None:
-    """kuzzle #2773 (also vLLM #18722 and libzmq #2826). A joiner subscribed on one channel and took a snapshot on another. ZeroMQ
-    connects in the background: what was published in between vanished, and the joiner believed that it had everything.
+    """kuzzle #2773 (also vLLM #18722 and libzmq #2826). A joiner subscribed on one channel and took
+    a snapshot on another. ZeroMQ connects in the background: what was published in between
+    vanished, and the joiner believed that it had everything.
 
-    Here nothing leaves before the two ends have greeted, and what does not leave is told. An order that never arrives, with no
-    other after it, is noticed by the number in the next heartbeat, and what it was about is ordered again.
+    Here nothing leaves before the two ends have greeted, and what does not leave is told. An order
+    that never arrives, with no other after it, is noticed by the number in the next heartbeat, and
+    what it was about is ordered again.
     """
     with ExitStack() as stack:
         with socket.socket() as probe:
@@ -78,8 +82,14 @@ def test_c47_zeromq_what_was_said_before_the_connection_worked_is_noticed_as_mis
         early.poll(20)
         server = stack.enter_context(zmq_world.server_at(address))
         news: list[PeerUnreachable] = []
-        got = zmq_world.run(early, server, until=lambda got: len(got) == 20 or news.extend(early.unreachable()) or news)
-        assert [message.token for _, message in got] == [str(number) for number in range(20)] or news
+        got = zmq_world.run(
+            early,
+            server,
+            until=lambda got: len(got) == 20 or news.extend(early.unreachable()) or news,
+        )
+        assert [message.token for _, message in got] == [
+            str(number) for number in range(20)
+        ] or news
 
         directory = directory_at(LOOPBACK, new_store())
         stack.enter_context(directory.wire)
@@ -101,11 +111,13 @@ def _ready(directory: Party, name: str = "n1") -> bool:
 
 
 def test_c48_zeromq_a_view_that_has_missed_something_is_made_whole_again() -> None:
-    """llm-d router #1737. A subscriber read a sequence number from each batch of events and never compared it. A blip, or a full
-    high-water mark, lost batches in silence, and the index of places drifted away.
+    """llm-d router #1737. A subscriber read a sequence number from each batch of events and never
+    compared it. A blip, or a full high-water mark, lost batches in silence, and the index of places
+    drifted away.
 
-    Here most of what a node tells is lost on the way, and the directory dies and comes back in another term while the node
-    loses a copy: each time the next inventory, which says in which term and after which order it was made, makes both equal.
+    Here most of what a node tells is lost on the way, and the directory dies and comes back in
+    another term while the node loses a copy: each time the next inventory, which says in which term
+    and after which order it was made, makes both equal.
     """
     chance = random.Random(1)
     with ExitStack() as stack:
@@ -116,7 +128,10 @@ def test_c48_zeromq_a_view_that_has_missed_something_is_made_whole_again() -> No
         stack.enter_context(node.wire)
         turn_all(directory, node, until=lambda: _ready(directory))
         session = opened(directory)
-        copies = [written(directory, node, session, number, loses=chance.random() < 0.7) for number in range(1, 13)]
+        copies = [
+            written(directory, node, session, number, loses=chance.random() < 0.7)
+            for number in range(1, 13)
+        ]
         assert len(node.lost) >= 4
         node.loses = lambda message: False
         turn_all(directory, node, until=lambda: all(is_local(directory, copy) for copy in copies))
@@ -144,11 +159,14 @@ def findings(directory: Party, node: Party) -> list[str]:
 
 
 def test_c94_zeromq_a_full_pipe_is_no_success() -> None:
-    """PrimeIntellect verifiers #951 (also libzmq #2037). A ROUTER whose pipe to a peer is full throws the message away and says
-    that all is well; the other side waited ten hours for an answer.
+    """PrimeIntellect verifiers #951 (also libzmq #2037).
 
-    Here each of a thousand answers to a peer that does not read is one of: arrived, refused as full and told, given up and told.
-    A question asked twice is answered twice alike, and has one effect. A peer that has gone is told as unreachable.
+    A ROUTER whose pipe to a peer is full throws the message away and says that all is well; the
+    other side waited ten hours for an answer.
+
+    Here each of a thousand answers to a peer that does not read is one of: arrived, refused as full
+    and told, given up and told. A question asked twice is answered twice alike, and has one effect.
+    A peer that has gone is told as unreachable.
     """
     limits = attrs.evolve(PATIENT, socket_frames=8, outbox_messages_max=100)
     with ExitStack() as stack:
@@ -164,7 +182,9 @@ def test_c94_zeromq_a_full_pipe_is_no_success() -> None:
         assert counters.accepted + counters.refused_full == 1_000
         assert counters.refused_full > 0
         assert [event.peer for event in server.unreachable()] == ["client/a"]
-        got = zmq_world.run(client, server, until=lambda got: len(got) == counters.accepted - counters.abandoned)
+        got = zmq_world.run(
+            client, server, until=lambda got: len(got) == counters.accepted - counters.abandoned
+        )
         assert len({message.token for _, message in got}) == len(got)
 
         directory = directory_at(LOOPBACK, new_store())
@@ -195,10 +215,13 @@ def test_c94_zeromq_a_full_pipe_is_no_success() -> None:
 
 
 def test_c96_zeromq_a_peer_that_dies_with_a_full_pipe_stops_nobody() -> None:
-    """libzmq #2348 (#4665). With the option that reports what can't be delivered a full pipe makes a send block; if its peer then
-    dies, the send never returns and the node stands still.
+    """libzmq #2348 (#4665).
 
-    Here no send waits. The full pipe is told, the others are served, and the peer that comes back has a pipe of its own.
+    With the option that reports what can't be delivered a full pipe makes a send block; if its peer
+    then dies, the send never returns and the node stands still.
+
+    Here no send waits. The full pipe is told, the others are served, and the peer that comes back
+    has a pipe of its own.
     """
     limits = attrs.evolve(PATIENT, socket_frames=4, outbox_messages_max=50)
     with ExitStack() as stack:
@@ -236,28 +259,42 @@ def test_c96_zeromq_a_peer_that_dies_with_a_full_pipe_stops_nobody() -> None:
 
 
 def test_c97_zeromq_an_answer_belongs_to_its_question_however_late_it_comes() -> None:
-    """libzmq #1695 (fixed by #1862; also pyzmq #1288). After a timeout the next question was sent, and the late answer to the
-    first was taken for the answer to the second.
+    """libzmq #1695 (fixed by #1862; also pyzmq #1288).
 
-    Here each question has a token of its own that comes back, and tokens carry the boot of who asked. Twenty waiters get their
-    own out of shuffled, doubled answers over a real wire; a late one resolves nothing but its own.
+    After a timeout the next question was sent, and the late answer to the first was taken for the
+    answer to the second.
+
+    Here each question has a token of its own that comes back, and tokens carry the boot of who
+    asked. Twenty waiters get their own out of shuffled, doubled answers over a real wire; a late
+    one resolves nothing but its own.
     """
     with ExitStack() as stack:
         server = stack.enter_context(ServerWire(limits=PATIENT))
         wire = stack.enter_context(ClientWire("client/a", limits=PATIENT))
-        client = Client(ClientConfig(Peer("client/a"), (Peer("directory/0"),), "boot-1", node_attempt_ms=60_000))
+        client = Client(
+            ClientConfig(Peer("client/a"), (Peer("directory/0"),), "boot-1", node_attempt_ms=60_000)
+        )
         sent: list[Any] = []
         for number in range(20):
-            ready = client.step(Call(number, AskNode(server.address, requests.NodeStat(Peer(""), ""))), 1_000)
+            ready = client.step(
+                Call(number, AskNode(server.address, requests.NodeStat(Peer(""), ""))), 1_000
+            )
             sent += [send.message for send in ready.send]
             for send in ready.send:
                 wire.send(send.target, send.message)
-        asked = [message for _, message in zmq_world.run(wire, server, until=lambda got: len(got) == 20)]
+        asked = [
+            message for _, message in zmq_world.run(wire, server, until=lambda got: len(got) == 20)
+        ]
         assert [message.token for message in asked] == [message.token for message in sent]
-        first = client.step(Call("late", AskNode(server.address, requests.NodeStat(Peer(""), "")), 10), 1_000)
+        first = client.step(
+            Call("late", AskNode(server.address, requests.NodeStat(Peer(""), "")), 10), 1_000
+        )
         timed_out = client.step(Tick(), 1_020)
         assert [reply.target for reply in timed_out.reply] == ["late"]
-        answers = [status(message.token) for message in asked] * 2 + [status(first.send[0].message.token), status("boot-0.1")]
+        answers = [status(message.token) for message in asked] * 2 + [
+            status(first.send[0].message.token),
+            status("boot-0.1"),
+        ]
         random.Random(3).shuffle(answers)
         for answer in answers:
             server.send("client/a", answer)
@@ -278,11 +315,13 @@ def status(token: str) -> requests.NodeStatus:
 
 
 def test_c98_zeromq_shutdown_ends_in_its_time_and_tells_what_did_not_leave() -> None:
-    """pyzmq #102, #837 (also libzmq #2586). Messages that a dead peer never took kept a shutdown waiting without limit; setting
-    the linger late, or on the wrong call, did not help.
+    """pyzmq #102, #837 (also libzmq #2586).
 
-    Here every socket has its bounded linger from the start, a close ends within two of them, by whatever path, and says how
-    many messages did not leave.
+    Messages that a dead peer never took kept a shutdown waiting without limit; setting the linger
+    late, or on the wrong call, did not help.
+
+    Here every socket has its bounded linger from the start, a close ends within two of them, by
+    whatever path, and says how many messages did not leave.
     """
     with ExitStack() as stack:
         server = stack.enter_context(ServerWire(limits=PATIENT))
@@ -298,7 +337,9 @@ def test_c98_zeromq_shutdown_ends_in_its_time_and_tells_what_did_not_leave() -> 
         for fails in (False, True):
             began, left = time.monotonic(), -1
             try:
-                with ClientWire("client/a", limits=attrs.evolve(PATIENT, connect_ms=60_000)) as client:
+                with ClientWire(
+                    "client/a", limits=attrs.evolve(PATIENT, connect_ms=60_000)
+                ) as client:
                     for number in range(10):
                         client.send(f"tcp://127.0.0.1:{dead.getsockname()[1]}", stat(number))
                     client.poll(20)
@@ -314,11 +355,14 @@ def test_c98_zeromq_shutdown_ends_in_its_time_and_tells_what_did_not_leave() -> 
 
 
 def test_c99_zeromq_only_the_owner_of_a_socket_touches_it() -> None:
-    """pyzmq #2043, #2094. Sockets are not thread-safe: sending and receiving from two threads ended the process hours later with
-    an assertion inside the library.
+    """pyzmq #2043, #2094.
 
-    Here a call from another thread is refused before it touches anything. Threads post; what they post leaves in their order,
-    none is lost, and a post that comes too late is refused in so many words.
+    Sockets are not thread-safe: sending and receiving from two threads ended the process hours
+    later with an assertion inside the library.
+
+    Here a call from another thread is refused before it touches anything. Threads post; what they
+    post leaves in their order, none is lost, and a post that comes too late is refused in so many
+    words.
     """
     refused: list[str] = []
     with ExitStack() as stack:
@@ -347,7 +391,9 @@ def test_c99_zeromq_only_the_owner_of_a_socket_touches_it() -> None:
         for thread in posters:
             thread.join()
         for n in range(4):
-            assert [message.token for _, message in got if message.client == f"client/{n}"] == [str(i) for i in range(200)]
+            assert [message.token for _, message in got if message.client == f"client/{n}"] == [
+                str(i) for i in range(200)
+            ]
         client.close()
         late: list[type] = []
 

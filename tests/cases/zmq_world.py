@@ -1,4 +1,6 @@
-"""Real sockets on the loopback: wires alone, and machines behind them, all in one thread that a test turns."""
+"""Real sockets on the loopback: wires alone, and machines behind them, all in one thread that a
+test turns.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +12,7 @@ from typing import Any
 import pytest
 
 from pinfold.backends.metadata.memory import MemoryStore
-from pinfold.backends.tiers.bytework import InlineByteWork
+from pinfold.backends.tiers.executor import InlineByteWork
 from pinfold.backends.tiers.memory_tier import MemoryTier
 from pinfold.core.answers import Answered
 from pinfold.core.directory import Directory
@@ -22,7 +24,7 @@ from pinfold.core.node import Node
 from pinfold.core.node.state import NodeConfig, TierRoom
 from pinfold.transport.base import CannotBind, Limits
 from pinfold.transport.zmq import ClientWire, ServerWire
-from tests.wiring import PATIENT
+from tests.support.zmq_harness import PATIENT
 
 PATIENCE_S = 10.0
 """Only a failure waits so long."""
@@ -44,18 +46,24 @@ def apart() -> Iterator[None]:
 
 
 def run(*wires: Wire, until: Callable[[list[Any]], Any]) -> list[Any]:
-    """Turn the loops of several wires until a condition on what has arrived; gives `(source, message)` pairs."""
+    """Turn the loops of several wires until a condition on what has arrived; gives
+    `(source, message)` pairs.
+    """
     got: list[Any] = []
     end = time.monotonic() + PATIENCE_S
     while not until(got):
-        assert time.monotonic() < end, f"waited in vain; {len(got)} have come; {[wire.counters for wire in wires]}"
+        assert time.monotonic() < end, (
+            f"waited in vain; {len(got)} have come; {[wire.counters for wire in wires]}"
+        )
         for wire in wires:
             got += wire.poll(2)
     return got
 
 
 def server_at(bind: str, limits: Limits = PATIENT) -> ServerWire:
-    """A server at an address that another one has just left: the library lets go of it in the background."""
+    """A server at an address that another one has just left: the library lets go of it in the
+    background.
+    """
     end = time.monotonic() + PATIENCE_S
     while True:
         try:
@@ -76,16 +84,22 @@ class Replies:
 
 
 class Party:
-    """A machine, its driver and its wire. `loses(message)` says which of its messages never leave."""
+    """A machine, its driver and its wire. `loses(message)` says which of its messages never
+    leave.
+    """
 
-    def __init__(self, machine: Any, wire: ServerWire, *, store: Any = None, bytework: Any = None) -> None:
+    def __init__(
+        self, machine: Any, wire: ServerWire, *, store: Any = None, bytework: Any = None
+    ) -> None:
         self.machine = machine
         self.wire = wire
         self.bytework = bytework
         self.replies = Replies()
         self.loses: Callable[[Any], bool] = lambda message: False
         self.lost: list[Any] = []
-        self.driver = Driver(machine, store=store, wire=self, bytework=bytework, replies=self.replies)
+        self.driver = Driver(
+            machine, store=store, wire=self, bytework=bytework, replies=self.replies
+        )
 
     def send(self, target: str, message: Any) -> None:
         if self.loses(message):
@@ -125,7 +139,9 @@ class Party:
 def directory_at(bind: str, store: MemoryStore, **config: Any) -> Party:
     """A directory from what the store has, in a new term."""
     tables = store.load()
-    state = Directory.load(tables) if tables.get("meta") else Directory.blank(store.identity.store_id)
+    state = (
+        Directory.load(tables) if tables.get("meta") else Directory.blank(store.identity.store_id)
+    )
     machine = Directory(DirectoryConfig(repair_ms=50, **config), state)
     party = Party(machine, server_at(bind), store=store)
     party.driver.hold(machine.start(now_ms(), store.term))
@@ -141,9 +157,17 @@ def new_store() -> MemoryStore:
 def node_at(directory: str, name: str = "n1", **more: Any) -> Party:
     wire = ServerWire(limits=PATIENT)
     config = NodeConfig(
-        NodeName(name), wire.address, (Peer(directory),), (TierRoom(Tier.DRAM, 64),), group_slots=4, heartbeat_ms=50, **more
-    )  # fmt: skip
-    party = Party(Node(config, f"{name}-1"), wire, bytework=InlineByteWork({Tier.DRAM: MemoryTier()}))
+        NodeName(name),
+        wire.address,
+        (Peer(directory),),
+        (TierRoom(Tier.DRAM, 64),),
+        group_slots=4,
+        heartbeat_ms=50,
+        **more,
+    )
+    party = Party(
+        Node(config, f"{name}-1"), wire, bytework=InlineByteWork({Tier.DRAM: MemoryTier()})
+    )
     party.do(Tick())
     return party
 

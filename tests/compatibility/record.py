@@ -1,4 +1,7 @@
-"""Write the fixture of `test_released.py`. Run it with the released pinfold: `PYTHONPATH=RELEASE python -P record.py ARCHIVE`."""
+"""Write the fixture of `test_released.py`.
+
+Run it with the released pinfold: `PYTHONPATH=RELEASE python -P record.py ARCHIVE`.
+"""
 
 import json
 import sys
@@ -20,19 +23,28 @@ VALUES = {"node.dram": "8MiB", "node.ssd": "64MiB", "node.share": "false"}
 
 
 def group(number):
-    key = pinfold.Key(f"tenant-{number % 2}", "model", "revision", pinfold.Layout(), f"prefix-{number}", 2)
+    key = pinfold.Key(
+        f"tenant-{number % 2}", "model", "revision", pinfold.Layout(), f"prefix-{number}", 2
+    )
     return key, [bytes([number, block]) * (1_000 << number) for block in range(2)]
 
 
 def record_client(cluster):
-    """The frames that a client sends for one call of each common kind, with the role of their receiver."""
+    """The frames that a client sends for one call of each common kind, with the role of their
+    receiver.
+    """
     sent = []
 
     class Recorder(ClientWire):
         def send(self, target, message):
             envelope, payload = compose(message, self.name, store=self.store_id, limits=self.limits)
             frames = [parcel([envelope]), *map(owned, labelled(payload, 1))]
-            sent.append(["directory" if target == cluster.endpoint else "node", [frame.hex() for frame in frames]])
+            sent.append(
+                [
+                    "directory" if target == cluster.endpoint else "node",
+                    [frame.hex() for frame in frames],
+                ]
+            )
             super().send(target, message)
 
     with pinfold.connect(cluster.endpoint, make_wire=Recorder, attempt_ms=5_000) as cache:

@@ -1,4 +1,6 @@
-"""Write the fixture of `test_first_release.py`: `PYTHONPATH=RELEASE python -P record_first.py ARCHIVE`, with release 49e3df2."""
+"""Write the fixture of `test_first_release.py`: `PYTHONPATH=RELEASE python -P record_first.py
+ARCHIVE`, with release 49e3df2.
+"""
 
 import sys
 import tarfile
@@ -9,7 +11,10 @@ import pinfold
 from pinfold.core.ids import Key, Layout, Tier
 
 LAYOUTS = (Layout(), Layout(block_bytes=1024), Layout(checksum="xxh3"), Layout("float16", (4,)))
-GROUPS = [(Key("t", "m", "r", layout, "prefix", 2), [bytes([at]) * 8, b"second.."]) for at, layout in enumerate(LAYOUTS)]
+GROUPS = [
+    (Key("t", "m", "r", layout, "prefix", 2), [bytes([at]) * 8, b"second.."])
+    for at, layout in enumerate(LAYOUTS)
+]
 
 if __name__ == "__main__":
     from pinfold.cluster import ClusterOptions, LocalCluster
@@ -18,7 +23,9 @@ if __name__ == "__main__":
         options = ClusterOptions(("n1",), Path(folder), {"node.dram": "8MiB"})
         with LocalCluster(options) as cluster, pinfold.connect(cluster.endpoint) as cache:
             for key, blocks in GROUPS:
-                cache.put_cache(key, blocks, tier=Tier.SSD, parent=None if key is GROUPS[0][0] else GROUPS[0][0])
+                cache.put_cache(
+                    key, blocks, tier=Tier.SSD, parent=None if key is GROUPS[0][0] else GROUPS[0][0]
+                )
             cache.await_settled(key, cache.move_cache(key, "shared").move)
         for name in ("directory", "n1", "stores"):
             archive.add(Path(folder, name), name)

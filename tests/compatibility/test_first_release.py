@@ -2,7 +2,6 @@
 
 import subprocess
 import sys
-from importlib import import_module
 from pathlib import Path
 
 import pytest
@@ -11,30 +10,42 @@ import pinfold
 from pinfold import first_release
 from pinfold.cli import main
 from pinfold.core.ids import group_id
-from pinfold.moved import MOVED
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.settings.sources import load
 from tests.compatibility.record_first import GROUPS
-from tests.running import until
+from tests.support.processes import until
 
 
 @pytest.fixture
 def data(tmp_path):
-    subprocess.run(["tar", "-xf", Path(__file__).with_name("49e3df2.tar.gz"), "-C", tmp_path], check=True)
+    subprocess.run(
+        ["tar", "-xf", Path(__file__).with_name("49e3df2.tar.gz"), "-C", tmp_path], check=True
+    )
     return tmp_path
 
 
 def contents(data):
-    return {path: path.is_file() and path.read_bytes() for path in data.rglob("*") if path.name != "lock.mdb"}
+    return {
+        path: path.is_file() and path.read_bytes()
+        for path in data.rglob("*")
+        if path.name != "lock.mdb"
+    }
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("folders", [["", ""], ["directory", "n1", "stores/shared"]], ids=["whole, twice", "host by host"])
+@pytest.mark.parametrize(
+    "folders",
+    [["", ""], ["directory", "n1", "stores/shared"]],
+    ids=["whole, twice", "host by host"],
+)
 def test_migrated_groups_are_readable_and_distinct(data, folders):
     for folder in folders:
         assert main(["migrate", "--data", str(data / folder)]) == 0
     options = ClusterOptions(("n1",), data, {"node.dram": "8MiB"})
-    with LocalCluster(options) as cluster, pinfold.connect(cluster.endpoint, optimistic_reads=True) as cache:
+    with (
+        LocalCluster(options) as cluster,
+        pinfold.connect(cluster.endpoint, optimistic_reads=True) as cache,
+    ):
         until(lambda: cache.status().groups == len(GROUPS), "all groups are recovered")
         for key, blocks in GROUPS:
             assert list(map(bytes, cache.get_cache(key, layout=key.layout).data)) == blocks
@@ -63,20 +74,16 @@ def test_groups_whose_keys_would_be_equal_are_not_merged(data, monkeypatch):
 
 
 def test_its_embedding_example_runs(data):
-    done = subprocess.run([sys.executable, data / "embed.py"], capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        [sys.executable, data / "embed.py"], capture_output=True, text=True, check=False
+    )
     assert "every invariant holds" in done.stdout, done.stderr
     assert "pinfold.core.state is deprecated" in done.stderr
 
 
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")
-@pytest.mark.parametrize("old", MOVED)
-def test_an_old_path_is_the_same_module(old):
-    if old.endswith(".hbm"):
-        pytest.importorskip("torch", reason="needs torch: make torch")
-    assert import_module(old) is import_module(MOVED[old])
-
-
 def test_its_settings_are_accepted():
-    settings = load({"node.group_slots": "16", "blocks.bytes": "8KiB", "directory.placement": "cost"}).settings
+    settings = load(
+        {"node.group_slots": "16", "blocks.bytes": "8KiB", "directory.placement": "cost"}
+    ).settings
     assert settings.node_config("node").group_slots == 32
     assert settings.directory_config().placement == "cost"

@@ -1,4 +1,7 @@
-"""Data and client messages of release 0eaf924 (record format 6, protocol 8) still work. `record.py` wrote the fixture."""
+"""Data and client messages of release 0eaf924 (record format 6, protocol 8) still work.
+
+`record.py` wrote the fixture.
+"""
 
 import json
 import subprocess
@@ -22,20 +25,31 @@ from pinfold.transport.envelope import Hello
 from pinfold.transport.queues import PART_BYTES
 from pinfold.transport.zmq import ServerWire
 from tests.compatibility.record import GROUPS, VALUES, group
-from tests.wiring import raw_dealer, run
+from tests.support.zmq_harness import raw_dealer, run
 
 
 @pytest.fixture
 def data(tmp_path):
-    subprocess.run(["tar", "-xf", Path(__file__).with_name("0eaf924.tar.gz"), "-C", tmp_path], check=True)
-    with lmdb.open(str(tmp_path / "directory"), lib_version=0) as env, env.begin(write=True) as transaction:
-        assert transaction.delete(FILE_KEY)  # the inode stamp, by which an unpacked store would count as a copy
+    subprocess.run(
+        ["tar", "-xf", Path(__file__).with_name("0eaf924.tar.gz"), "-C", tmp_path], check=True
+    )
+    with (
+        lmdb.open(str(tmp_path / "directory"), lib_version=0) as env,
+        env.begin(write=True) as transaction,
+    ):
+        # The inode stamp, by which an unpacked store would count as a copy.
+        assert transaction.delete(FILE_KEY)
     return tmp_path
 
 
 def record_versions(data):
-    with lmdb.open(str(data / "directory"), lib_version=0, readonly=True) as env, env.begin() as transaction:
-        return {msgspec.msgpack.decode(value[4:])[0] for key, value in transaction.cursor() if key[0]}
+    with (
+        lmdb.open(str(data / "directory"), lib_version=0, readonly=True) as env,
+        env.begin() as transaction,
+    ):
+        return {
+            msgspec.msgpack.decode(value[4:])[0] for key, value in transaction.cursor() if key[0]
+        }
 
 
 def load(data, **options):
@@ -46,8 +60,22 @@ def load(data, **options):
 @pytest.mark.parametrize("source", ["metadata", "backup"])
 def test_released_data_opens_whole(data, source):
     if source == "backup":
-        subprocess.run([sys.executable, "-m", "pinfold", "restore", data / "backup", "--data", data / "directory"], check=True)
-    with LocalCluster(ClusterOptions(("n1",), data, VALUES)) as cluster, pinfold.connect(cluster.endpoint) as cache:
+        subprocess.run(
+            [
+                sys.executable,
+                "-m",
+                "pinfold",
+                "restore",
+                data / "backup",
+                "--data",
+                data / "directory",
+            ],
+            check=True,
+        )
+    with (
+        LocalCluster(ClusterOptions(("n1",), data, VALUES)) as cluster,
+        pinfold.connect(cluster.endpoint) as cache,
+    ):
         for key, blocks in map(group, range(GROUPS)):
             assert list(map(bytes, cache.get_cache(key).data)) == blocks
         assert len(cache.describe(group(1)[0]).holds) == (source == "metadata")
@@ -78,7 +106,10 @@ LmdbStore(sys.argv[1], RECORD_TYPES, versions=FORMAT)
 
 def test_a_crash_during_the_migration_leaves_the_old_store(data):
     before = load(data, readonly=True)
-    assert subprocess.run([sys.executable, "-c", KILLED, data / "directory"], check=False).returncode == 9
+    assert (
+        subprocess.run([sys.executable, "-c", KILLED, data / "directory"], check=False).returncode
+        == 9
+    )
     assert record_versions(data) == {6}
     assert load(data) == before
 
@@ -94,24 +125,41 @@ def responses(dealer):
             parts = [dealer.recv() for _ in got.groups]
             assert all(part.startswith(b"PP\x08") for part in parts)
             attach_payload(got, [part[PART_BYTES:] for part in parts])
-            assert compose(got.message, got.source, store=got.store, limits=LIMITS, number=got.number, version=8)[0] == raw
+            assert (
+                compose(
+                    got.message,
+                    got.source,
+                    store=got.store,
+                    limits=LIMITS,
+                    number=got.number,
+                    version=8,
+                )[0]
+                == raw
+            )
             yield getattr(got.message, "answer", got.message)
 
 
 def test_a_recorded_protocol_8_client_is_served(data):
     got, read = {}, []
     with LocalCluster(ClusterOptions(("n1",), data, VALUES)) as cluster, ExitStack() as stack:
-        dealers = {"directory": raw_dealer(stack, cluster.endpoint), "node": raw_dealer(stack, cluster.nodes["n1"].endpoint)}
+        dealers = {
+            "directory": raw_dealer(stack, cluster.endpoint),
+            "node": raw_dealer(stack, cluster.nodes["n1"].endpoint),
+        }
         streams = {role: responses(dealer) for role, dealer in dealers.items()}
         for role, (head, *parts) in json.loads((data / "client.json").read_text()):
             envelope = msgspec.msgpack.decode(open_parcel(bytes.fromhex(head))[0])
             tag, fields = envelope[5]
-            if tag in ("Command", "CloseSession"):  # the IDs that this cluster has assigned replace the recorded ones
+            # The IDs that this cluster has assigned replace the recorded ones.
+            if tag in ("Command", "CloseSession"):
                 fields[1 if tag == "Command" else 2] = got["SessionOpened"].session
             if tag in ("Write", "Read") and "Created" in got:
                 fields[2] = got["Created"].copy
             for _ in range(1_000):  # a write can overtake its reservation
-                for frame in (parcel([msgspec.msgpack.encode(envelope)], 8), *map(bytes.fromhex, parts)):
+                for frame in (
+                    parcel([msgspec.msgpack.encode(envelope)], 8),
+                    *map(bytes.fromhex, parts),
+                ):
                     dealers[role].send(frame)
                 answer = next(streams[role])
                 if tag != "Write" or not hasattr(answer, "refusal"):
@@ -123,7 +171,15 @@ def test_a_recorded_protocol_8_client_is_served(data):
             if tag == "Read":
                 read.append(list(map(bytes, answer.data)))
     assert read == [group(4)[1], group(GROUPS)[1]]
-    assert {"StatusReport", "NodeStatus", "PrefixPinned", "BatchAnswer", "Described", "Listed", "SessionClosed"} < set(got)
+    assert {
+        "StatusReport",
+        "NodeStatus",
+        "PrefixPinned",
+        "BatchAnswer",
+        "Described",
+        "Listed",
+        "SessionClosed",
+    } < set(got)
 
 
 def test_a_protocol_8_client_is_welcomed_in_its_own_version():

@@ -41,8 +41,13 @@ with pinfold.connect(sys.argv[1], timeout_ms=60_000, lease_ms=120_000) as cache:
 
 @contextmanager
 def python(tree, *words):
-    command, environment = [sys.executable, "-P", *map(str, words)], {**os.environ, "PYTHONPATH": str(tree)}
-    with subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+    command, environment = (
+        [sys.executable, "-P", *map(str, words)],
+        {**os.environ, "PYTHONPATH": str(tree)},
+    )
+    with subprocess.Popen(
+        command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+    ) as process:
         try:
             yield process
         finally:
@@ -50,11 +55,26 @@ def python(tree, *words):
 
 
 def test_a_loaded_cluster_of_0eaf924_upgrades_under_its_client(tmp_path):
-    archive = subprocess.run(["git", "archive", "0eaf924"], cwd=ROOT, capture_output=True, check=False)
+    archive = subprocess.run(
+        ["git", "archive", "0eaf924"], cwd=ROOT, capture_output=True, check=False
+    )
     if archive.returncode:
         pytest.skip("release 0eaf924 is not in this checkout's git history")
     subprocess.run(["tar", "-xC", tmp_path], input=archive.stdout, check=True)
-    up = ("-m", "pinfold", "up", "--json", "--nodes", 2, "--dram", "8MiB", "--ssd", "1GiB", "--data", tmp_path / "data")
+    up = (
+        "-m",
+        "pinfold",
+        "up",
+        "--json",
+        "--nodes",
+        2,
+        "--dram",
+        "8MiB",
+        "--ssd",
+        "1GiB",
+        "--data",
+        tmp_path / "data",
+    )
     with python(tmp_path, *up) as old:
         endpoint = json.loads(old.stdout.readline())["endpoint"]
         with python(tmp_path, "-c", ENGINE, endpoint) as engine:

@@ -1,4 +1,6 @@
-"""The audit sees what it is there for: each thing that must not be, planted by hand, is found; and nothing else is."""
+"""The audit sees what it is there for: each thing that must not be, planted by hand, is found; and
+nothing else is.
+"""
 
 from pathlib import Path
 
@@ -8,8 +10,8 @@ from attrs import evolve
 from pinfold.backends.base import StoreMissing
 from pinfold.backends.checksums import checksums
 from pinfold.backends.tiers.remote import RemoteDirectoryStore
-from pinfold.core.agreement import Finding, audit
 from pinfold.core.answers import Located, PrefixPinned
+from pinfold.core.audit import Finding, audit
 from pinfold.core.client.calls import Ask, Do, Done, PutGroup
 from pinfold.core.client.state import ClientConfig
 from pinfold.core.commands import Locate, PinPrefix, Spec
@@ -19,8 +21,8 @@ from pinfold.core.errors import InvariantViolation
 from pinfold.core.ids import CopyId, GroupId, NodeName, Peer, Tier, manifest_hash
 from pinfold.core.reports import Condition, InventoryEntry
 from pinfold.embedded import DIRECTORY, EmbeddedCluster, EmbeddedConfig
-from pinfold.job.audit import objects, restless, stored_state
-from pinfold.job.workload import Family, generate, members, payload
+from pinfold.workloads.audit import objects, restless, stored_state
+from pinfold.workloads.generator import Family, generate, members, payload
 
 CLIENT = Peer("client/a")
 N1 = NodeName("n1")
@@ -32,7 +34,9 @@ def cluster_with_groups() -> tuple[EmbeddedCluster, list[GroupId]]:
     cluster = EmbeddedCluster(EmbeddedConfig())
     cluster.settle()
     cluster.add_client(ClientConfig(CLIENT, (DIRECTORY,), "a"))
-    found = next(found for request in generate(1, 50) if len(found := members(request, 2, FAMILY)) >= 3)[:3]
+    found = next(
+        found for request in generate(1, 50) if len(found := members(request, 2, FAMILY)) >= 3
+    )[:3]
     for member in found:
         spec = Spec(member.group, member.key, member.sizes)
         assert isinstance(cluster.call(CLIENT, PutGroup(spec, member.hash_ids)), Done)
@@ -44,7 +48,9 @@ def inventory(cluster: EmbeddedCluster) -> list[InventoryEntry]:
     return list(cluster.node("n1").inventory())
 
 
-def kinds(state: DirectoryState, entries: list[InventoryEntry], cluster: EmbeddedCluster) -> list[str]:
+def kinds(
+    state: DirectoryState, entries: list[InventoryEntry], cluster: EmbeddedCluster
+) -> list[str]:
     found: list[Finding] = audit(state, {N1: entries}, cluster.config.directory)
     return [finding.kind for finding in found]
 
@@ -66,7 +72,9 @@ def test_a_copy_that_its_node_lacks_is_missing() -> None:
     assert kinds(cluster.state, inventory(cluster)[1:], cluster) == ["missing_copy"]
 
 
-@pytest.mark.parametrize("change", [{"manifest": b"x" * 16}, {"condition": Condition.RESERVED}, {"slots": 1}])
+@pytest.mark.parametrize(
+    "change", [{"manifest": b"x" * 16}, {"condition": Condition.RESERVED}, {"slots": 1}]
+)
 def test_other_bytes_than_the_record_says_are_a_violation(change: dict[str, object]) -> None:
     cluster, _ = cluster_with_groups()
     first, *rest = inventory(cluster)
@@ -89,10 +97,12 @@ def test_a_record_that_breaks_an_invariant_ends_the_audit() -> None:
         audit(state, {N1: inventory(cluster)}, cluster.config.directory)
 
 
-# ---- at rest -------------------------------------------------------------------------------------------------
+# ---- at rest
 
 
-def test_a_cluster_is_at_rest_when_nobody_has_a_session_and_nothing_is_under_way(tmp_path: Path) -> None:
+def test_a_cluster_is_at_rest_when_nobody_has_a_session_and_nothing_is_under_way(
+    tmp_path: Path,
+) -> None:
     cluster, groups = cluster_with_groups()
     assert any("session" in line for line in restless(cluster.state, {}))
     cluster.remove_client(CLIENT)
@@ -100,7 +110,9 @@ def test_a_cluster_is_at_rest_when_nobody_has_a_session_and_nothing_is_under_way
     assert restless(cluster.state, {}) == []
     cluster.crash_node("n1")
     cluster.advance(10_000)
-    assert [line.rpartition(" is ")[2] for line in restless(cluster.state, {})] == ["absent"] * len(groups)
+    assert [line.rpartition(" is ")[2] for line in restless(cluster.state, {})] == ["absent"] * len(
+        groups
+    )
 
 
 def test_a_reader_of_records_makes_no_store_where_there_is_none(tmp_path: Path) -> None:
@@ -109,7 +121,7 @@ def test_a_reader_of_records_makes_no_store_where_there_is_none(tmp_path: Path) 
     assert not (tmp_path / "none").exists()
 
 
-# ---- shared stores -------------------------------------------------------------------------------------------
+# ---- shared stores
 
 
 def put_object(folder: Path, copy: CopyId, *, publish: bool = True) -> None:
@@ -129,7 +141,10 @@ def test_objects_of_a_store_are_read_and_what_is_damaged_is_a_violation(tmp_path
     put_object(tmp_path, CopyId(0, 5, 0))
     put_object(tmp_path, CopyId(0, 6, 0), publish=False)
     entries, bad = objects(tmp_path)
-    assert [(entry.copy.revision, entry.condition) for entry in entries] == [(5, Condition.VERIFIED), (6, Condition.RESERVED)]
+    assert [(entry.copy.revision, entry.condition) for entry in entries] == [
+        (5, Condition.VERIFIED),
+        (6, Condition.RESERVED),
+    ]
     assert bad == []
     [file] = [file for file in tmp_path.iterdir() if ".5." in file.name]
     damaged = bytearray(file.read_bytes())
@@ -144,7 +159,9 @@ def test_an_object_that_no_record_has_is_not_rest(tmp_path: Path) -> None:
     cluster.remove_client(CLIENT)
     cluster.advance(30_000)
     put_object(tmp_path, CopyId(0, 999, 0))
-    assert restless(cluster.state, {"shared": tmp_path}) == ["object c0.999.0 in shared is orphaned"]
+    assert restless(cluster.state, {"shared": tmp_path}) == [
+        "object c0.999.0 in shared is orphaned"
+    ]
 
 
 def test_locate_and_records_agree() -> None:
@@ -152,4 +169,6 @@ def test_locate_and_records_agree() -> None:
     located = cluster.call(CLIENT, Ask(Locate(Peer(""), "", tuple(groups))))
     assert isinstance(located, Done)
     assert isinstance(located.value, Located)
-    assert [route.copy for route in located.value.routes] == [entry.copy for entry in inventory(cluster)]
+    assert [route.copy for route in located.value.routes] == [
+        entry.copy for entry in inventory(cluster)
+    ]

@@ -21,7 +21,12 @@ class Everything:
 
     def step(self, event: int, now: int) -> Ready:
         work = ReleaseInstance(event, Instance(CopyId(0, event, 0), Tier.SSD))
-        return Ready((("small", event, Small(event)),), (Send(C, f"sent {event}"),), (work,), (Reply(C, f"replied {event}"),))
+        return Ready(
+            (("small", event, Small(event)),),
+            (Send(C, f"sent {event}"),),
+            (work,),
+            (Reply(C, f"replied {event}"),),
+        )
 
 
 class Ports(list[str]):

@@ -1,4 +1,6 @@
-"""What the cluster model has found, each as the shortest story that shows it (`pinfold simulate`)."""
+"""What the cluster model has found, each as the shortest story that shows it (`pinfold
+simulate`).
+"""
 
 import pytest
 
@@ -13,20 +15,22 @@ from pinfold.core.ids import NO_COPY, HoldId, HoldKind, SessionId, State
 from pinfold.core.reports import Freed, Sealed
 from pinfold.core.requests import Read
 from pinfold.embedded import EmbeddedCluster, EmbeddedConfig
-from tests.client_world import Script, blocks_of, hold_of, pinned, put_of
-from tests.directory_world import CLIENT, MANIFEST, N1, N2, OTHER_MANIFEST, World, id_of
-from tests.node_world import NodeWorld, copy_id
+from tests.support.client_harness import Script, blocks_of, hold_of, pinned, put_of
+from tests.support.directory_harness import CLIENT, MANIFEST, N1, N2, OTHER_MANIFEST, World, id_of
+from tests.support.node_harness import NodeWorld, copy_id
 
 PUT = put_of("g")
 GROUP = PUT.spec.group
 
 
-# ---- the directory -----------------------------------------------------------------------------------------------
+# ---- the directory
 
 
 @pytest.mark.parametrize("fault", [Fault.UNKNOWN_LOST, Fault.UNKNOWN_DONE])
 def test_a_start_that_died_after_its_claim_does_not_keep_the_next_one_out(fault: Fault) -> None:
-    """The term it claimed at the store is in no record: the next start chose it again, and was fenced by its own past."""
+    """The term it claimed at the store is in no record: the next start chose it again, and was
+    fenced by its own past.
+    """
     cluster = EmbeddedCluster(EmbeddedConfig())
     cluster.settle()
     cluster.crash_directory()
@@ -42,8 +46,9 @@ def test_a_start_that_died_after_its_claim_does_not_keep_the_next_one_out(fault:
 
 
 def test_who_waits_for_a_copy_is_not_told_of_what_was_written_in_its_place() -> None:
-    """A node whose lease had lapsed sealed a copy that did not count any more; its writer was told that it was readable,
-    because the group was: with somebody else's bytes."""
+    """A node whose lease had lapsed sealed a copy that did not count any more; its writer was told
+    that it was readable, because the group was: with somebody else's bytes.
+    """
     world = World(N1, N2)
     old = world.create("A", N1).copy
     world.step(c.Await(CLIENT, "old", "readable", id_of("A"), old, timeout_ms=60_000))
@@ -56,10 +61,12 @@ def test_who_waits_for_a_copy_is_not_told_of_what_was_written_in_its_place() -> 
     world.report(N1, Sealed(old, MANIFEST))
     world.sealed(new, OTHER_MANIFEST)
     assert world.is_in("A", State.LOCAL)
-    assert [(reply.message.token, reply.message.answer.outcome) for reply in world.ready.reply] == [("new", "readable")]
+    assert [(reply.message.token, reply.message.answer.outcome) for reply in world.ready.reply] == [
+        ("new", "readable")
+    ]
 
 
-# ---- the client --------------------------------------------------------------------------------------------------
+# ---- the client
 
 
 def kept_by(script: Script, *, call: str = "get") -> HoldId:
@@ -84,7 +91,9 @@ def opened(**changes: object) -> Script:
 
 
 def test_a_hold_that_was_heard_to_be_lost_is_given_back() -> None:
-    """The directory keeps a lost hold until it is told; the client forgot it, so each loss stayed for the session's life."""
+    """The directory keeps a lost hold until it is told; the client forgot it, so each loss stayed
+    for the session's life.
+    """
     script = opened()
     hold = kept_by(script)
     script.pass_ms(3_500)
@@ -112,7 +121,9 @@ def test_a_loss_that_is_heard_before_its_hold_is_not_kept_over_the_session() -> 
 
 
 def test_an_idle_session_with_something_to_give_back_is_not_forgotten() -> None:
-    """The renewal that told of the loss came so late that the session counted as idle: what was to be said was dropped."""
+    """The renewal that told of the loss came so late that the session counted as idle: what was to
+    be said was dropped.
+    """
     script = opened()
     hold = kept_by(script)
     script.pass_ms(3_500)
@@ -138,7 +149,9 @@ def test_a_call_whose_request_is_released_goes_on_without_its_hold() -> None:
 
 
 def test_holds_without_a_request_belong_to_no_request() -> None:
-    """The directory does not know a request without a name: it released nothing, and the client forgot what it had."""
+    """The directory does not know a request without a name: it released nothing, and the client
+    forgot what it had.
+    """
     script = opened()
     script.call("pin", Do(c.Pin(GROUP)))
     command = script.body(c.Pin)
@@ -164,11 +177,18 @@ def test_the_answer_to_a_pin_that_comes_after_the_release_of_its_request_brings_
     assert list(script.client.state.holds) == [hold_of(pins[2])]
 
 
-def test_the_release_of_a_request_ends_what_an_earlier_life_had_taken_for_it_under_a_higher_number() -> None:
+def test_the_release_of_a_request_ends_what_an_earlier_life_had_taken_for_it_under_a_higher_number() -> (
+    None
+):
     script = Script(session_name="s")
     script.call("over", Do(c.ReleaseRequest("r")))
-    lines = [a.HoldLine(HoldId(3, 15, at), HoldKind.PIN, NO_COPY, request, "s", GROUP) for at, request in enumerate("rq")]
-    script.tell(script.take(c.OpenSession).token, a.SessionOpened(SessionId(7), 9_000, tuple(lines)))
+    lines = [
+        a.HoldLine(HoldId(3, 15, at), HoldKind.PIN, NO_COPY, request, "s", GROUP)
+        for at, request in enumerate("rq")
+    ]
+    script.tell(
+        script.take(c.OpenSession).token, a.SessionOpened(SessionId(7), 9_000, tuple(lines))
+    )
     script.answer(script.body(c.ReleaseRequest), a.RequestReleased("r", 1, 8))
     assert list(script.client.state.holds) == [lines[1].hold]
 
@@ -181,7 +201,8 @@ def test_a_named_session_that_was_given_up_is_closed_before_its_name_is_used_aga
     script.pass_ms(4_000)
     assert not script.client.state.holds
     bye = script.take(c.CloseSession)
-    script.tell("unknown", a.SessionClosed(SessionId(1), 0))  # any word of the directory closes the breaker
+    # Any word of the directory closes the breaker.
+    script.tell("unknown", a.SessionClosed(SessionId(1), 0))
     script.call("next", Do(c.Evict(GROUP)))
     script.pass_ms(3_000)
     assert script.none_sent(c.OpenSession)
@@ -199,11 +220,13 @@ def test_no_copy_means_the_group() -> None:
         assert [reply.message.answer.outcome for reply in world.ready.reply] == [outcome]
 
 
-# ---- the node ----------------------------------------------------------------------------------------------------
+# ---- the node
 
 
 def test_a_release_that_is_being_tried_again_asks_for_no_tick() -> None:
-    """The instant of the next try stayed in the past while the try ran: the node asked for one Tick after the other."""
+    """The instant of the next try stayed in the past while the try ran: the node asked for one Tick
+    after the other.
+    """
     node = NodeWorld()
     node.register()
     node.put(copy_id(1), "A")

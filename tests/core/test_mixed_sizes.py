@@ -1,4 +1,6 @@
-"""Blocks of very different sizes in one cluster: what the directory counts as free, a node can give."""
+"""Blocks of very different sizes in one cluster: what the directory counts as free, a node can
+give.
+"""
 
 from random import Random
 from typing import Any
@@ -8,7 +10,7 @@ import pytest
 from pinfold.core.client.calls import Done, PutGroup
 from pinfold.core.commands import Spec
 from pinfold.core.ids import SLOT_BYTES, Key, Layout, Tier, group_id
-from pinfold.core.node import allocator, jobs
+from pinfold.core.node import allocator, copy_jobs
 from pinfold.embedded import EmbeddedCluster
 from tests.cases.embedded_world import Cluster
 
@@ -21,24 +23,34 @@ def put(cluster: EmbeddedCluster, number: int, size: int) -> Any:
     """A group of up to four blocks; its bytes are left out."""
     blocks = 1 + number % 4 if size < 16 * MIB else 1
     key = Key("t", "m", "1", Layout(), str(number), blocks)
-    return cluster.call("client/a", PutGroup(Spec(group_id(key), key, (size,) * blocks), (number,) * blocks), 600_000)
+    return cluster.call(
+        "client/a",
+        PutGroup(Spec(group_id(key), key, (size,) * blocks), (number,) * blocks),
+        600_000,
+    )
 
 
 def churn(puts: int) -> tuple[list[str], float]:
-    """Puts of all sizes into one full node: the orders that it could not take, and how full it was on average."""
+    """Puts of all sizes into one full node: the orders that it could not take, and how full it was
+    on average.
+    """
     refused: list[str] = []
-    whole = jobs._fail_at_once
+    whole = copy_jobs._fail_at_once
 
     def fail(turn: Any, body: Any, reason: Any) -> None:
-        refused.append(f"{reason.name} of {body.spec.slots} slots, {turn.state.slots[Tier.DRAM].room} were free")
+        refused.append(
+            f"{reason.name} of {body.spec.slots} slots, {turn.state.slots[Tier.DRAM].room} were "
+            "free"
+        )
         whole(turn, body, reason)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(jobs, "_fail_at_once", fail)
+        patch.setattr(copy_jobs, "_fail_at_once", fail)
         cluster = Cluster(
-            tiers=((Tier.DRAM, CAPACITY),), directory={"high": 1_000, "low": 950},
+            tiers=((Tier.DRAM, CAPACITY),),
+            directory={"high": 1_000, "low": 950},
             cluster={"checks": False, "with_bytes": False, "group_slots": 16 * MIB // SLOT_BYTES},
-        )  # fmt: skip
+        )
         chance, filled = Random(1), []
         for number in range(puts):
             done = put(cluster, number, chance.choice(SIZES))
@@ -57,12 +69,14 @@ def test_a_node_is_filled_by_all_sizes_and_keeps_its_word() -> None:
     assert filled >= 0.85
 
 
-def test_if_each_group_had_to_lie_in_one_piece_it_would_not(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_if_each_group_had_to_lie_in_one_piece_it_would_not(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     take = allocator.take
 
     def in_one_piece(slots: Any, count: int) -> Any:
         taken = take(slots, count)
         return taken if taken is None or len(taken[1]) < 2 else None
 
-    monkeypatch.setattr("pinfold.core.node.turn.take", in_one_piece)
+    monkeypatch.setattr("pinfold.core.node.context.take", in_one_piece)
     assert churn(1_000)[0]

@@ -4,45 +4,63 @@ from collections import deque
 
 import pytest
 
-from pinfold.chaos.simulator import simulate
 from pinfold.core.commands import Spec
-from pinfold.core.directory import Directory, adopting, reconcile
+from pinfold.core.directory import Directory
+from pinfold.core.directory.recovery import adoption, reconcile
 from pinfold.core.directory.state import DirectoryConfig
 from pinfold.core.events import InstanceFound, Tick
 from pinfold.core.ids import CopyId, Key, Layout, Tier, group_id
-from pinfold.core.node import Node, links
+from pinfold.core.node import Node, registration
 from pinfold.core.node.state import NodeConfig, TierRoom
 from pinfold.core.orders import HeartbeatSeen
+from pinfold.verify.simulator import simulate
 
 COPIES = 1_000
 
 
 @pytest.mark.parametrize("groups", [COPIES, 10])
-def test_each_copy_is_listed_at_most_three_times_and_one_inventory_is_in_flight(monkeypatch, groups):
-    monkeypatch.setattr(adopting, "ASKED_MAX", 100)
+def test_each_copy_is_listed_at_most_three_times_and_one_inventory_is_in_flight(
+    monkeypatch, groups
+):
+    monkeypatch.setattr(adoption, "ASKED_MAX", 100)
     directory = Directory(DirectoryConfig(), Directory.blank("store"))
     directory.restore(0, 2**30)
-    node = Node(NodeConfig("n1", "node", ("directory",), (TierRoom(Tier.SSD, 2 * COPIES, slab=False),)), "boot")
+    node = Node(
+        NodeConfig("n1", "node", ("directory",), (TierRoom(Tier.SSD, 2 * COPIES, slab=False),)),
+        "boot",
+    )
     for number in range(1, COPIES + 1):
         key = Key("t", "m", "r", Layout(), str(number % groups), 1)
-        node.step(InstanceFound(CopyId(0, number, 0), Spec(group_id(key), key, (4096,)), bytes(16), Tier.SSD), 0)
+        node.step(
+            InstanceFound(
+                CopyId(0, number, 0), Spec(group_id(key), key, (4096,)), bytes(16), Tier.SSD
+            ),
+            0,
+        )
     machines, queue, listed = {"node": node, "directory": directory}, deque([("node", Tick())]), 0
     while queue:
         name, message = queue.popleft()
         listed += len(getattr(message, "entries", ()))
         sent = machines[name].step(message, 0).send
-        assert sum(entry.spec is not None for send in sent for entry in getattr(send.message, "entries", ())) <= 100
+        assert (
+            sum(
+                entry.spec is not None
+                for send in sent
+                for entry in getattr(send.message, "entries", ())
+            )
+            <= 100
+        )
         queue.extend((send.target, send.message) for send in sent)
     assert (len(directory.state.groups), listed) == (groups, 3 * COPIES - 100)
 
     request = HeartbeatSeen(0, directory.state.meta.term, node.state.links[0].incarnation, True)
-    assert not node.step(request, links.INVENTORY_PAUSE_MS - 1).send
-    assert node.step(request, links.INVENTORY_PAUSE_MS).send
+    assert not node.step(request, registration.INVENTORY_PAUSE_MS - 1).send
+    assert node.step(request, registration.INVENTORY_PAUSE_MS).send
 
 
 def test_paged_rebuilds_survive_simulated_crashes(monkeypatch):
     pages, real = [], reconcile._take_page
-    monkeypatch.setattr(adopting, "ASKED_MAX", 1)
+    monkeypatch.setattr(adoption, "ASKED_MAX", 1)
     monkeypatch.setattr(reconcile, "_take_page", lambda *arguments: pages.append(real(*arguments)))
     assert [simulate(seed, steps=100, profile="memory").code for seed in (5, 6, 7)] == [0, 0, 0]
     assert pages

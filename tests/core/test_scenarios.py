@@ -1,4 +1,6 @@
-"""The transcripts in tests/scenarios: each is run again and must say the same, word for word (`--record` writes them anew)."""
+"""The transcripts in tests/scenarios: each is run again and must say the same, word for word
+(`--record` writes them anew).
+"""
 
 from __future__ import annotations
 
@@ -7,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from pinfold.chaos.explorer.check import check_world
-from pinfold.chaos.explorer.play import IMPOSSIBLE
-from pinfold.chaos.explorer.play import VERBS as EXPLORER_VERBS
-from pinfold.chaos.explorer.world_file import load_world
-from pinfold.chaos.faults import MUTANTS, planted
 from pinfold.core.errors import InvariantViolation
-from tests.story import VERBS, Block, Story, compare, parse, replay, unparse
+from pinfold.verify.checker.check import check_world
+from pinfold.verify.checker.play import IMPOSSIBLE
+from pinfold.verify.checker.play import VERBS as EXPLORER_VERBS
+from pinfold.verify.checker.world_file import load_world
+from pinfold.verify.mutants import MUTANTS, planted
+from tests.support.transcript import VERBS, Block, Story, compare, parse, replay, unparse
 
 FOLDER = Path(__file__).parents[1] / "scenarios"
 FOUND = sorted((FOLDER / "explorer").glob("*.txt"))
@@ -21,9 +23,19 @@ FOUND = sorted((FOLDER / "explorer").glob("*.txt"))
 FILES = [*sorted(FOLDER.glob("*.txt")), *FOUND]
 
 TOLD = {
-    "move_happy", "move_aborts", "source_lost_before", "source_lost_after", "late_reports", "pin_during_move",
-    "session_expiry_reader", "stale_route", "lapse_same_boot", "lapse_new_boot", "restart_in_move", "recreate_during_eviction",
-}  # fmt: skip
+    "move_happy",
+    "move_aborts",
+    "source_lost_before",
+    "source_lost_after",
+    "late_reports",
+    "pin_during_move",
+    "session_expiry_reader",
+    "stale_route",
+    "lapse_same_boot",
+    "lapse_new_boot",
+    "restart_in_move",
+    "recreate_during_eviction",
+}
 """What must be told at least."""
 
 
@@ -36,7 +48,9 @@ def test_the_story_is_still_told_word_for_word(path: Path, record: bool) -> None
 
 @pytest.mark.parametrize("path", FOUND, ids=lambda path: path.stem)
 def test_the_story_of_a_seeded_fault_breaks_where_the_fault_is(path: Path) -> None:
-    """Played by the reader of all transcripts, without a search: the fault is planted, and an invariant says no."""
+    """Played by the reader of all transcripts, without a search: the fault is planted, and an
+    invariant says no.
+    """
     text = path.read_text(encoding="utf-8")
     invariant = re.search(r"^# (?:SAFETY: ([A-Z]+-\d)|(?:DEADLOCK|LIVENESS): )", text, re.MULTILINE)
     assert invariant is not None, "the second line says what is broken"
@@ -46,16 +60,28 @@ def test_the_story_of_a_seeded_fault_breaks_where_the_fault_is(path: Path) -> No
 
 
 def test_each_seeded_fault_has_its_story() -> None:
-    missing = {name for name, mutant in MUTANTS.items() if mutant.family != "loop"} - {path.stem for path in FOUND}
-    assert not missing, "pinfold check --world W --mutant M --scenario tests/scenarios/explorer/M.txt"
+    missing = {name for name, mutant in MUTANTS.items() if mutant.family != "loop"} - {
+        path.stem for path in FOUND
+    }
+    assert not missing, (
+        "pinfold check --world W --mutant M --scenario tests/scenarios/explorer/M.txt"
+    )
 
 
-@pytest.mark.parametrize("mutant", ["two_owners", "exits_are_not_noticed", "orders_are_not_repeated"])
+@pytest.mark.parametrize(
+    "mutant", ["two_owners", "exits_are_not_noticed", "orders_are_not_repeated"]
+)
 def test_the_explorer_writes_a_story_that_passes_and_breaks_with_the_fault(mutant: str) -> None:
-    """An invariant, a deadlock and a circle, from the search to the text; the text is the one that is kept."""
+    """An invariant, a deadlock and a circle, from the search to the text; the text is the one that
+    is kept.
+    """
     path = FOLDER / "explorer" / f"{mutant}.txt"
     kept = path.read_text(encoding="utf-8")
-    world = next(block.script[0].split()[1] for block in parse(kept) if block.script[0].startswith("explore "))
+    world = next(
+        block.script[0].split()[1]
+        for block in parse(kept)
+        if block.script[0].startswith("explore ")
+    )
     text = check_world(load_world(world), mutant=mutant).scenario
     assert unparse(replay(text)) == text
     with planted(mutant), pytest.raises(InvariantViolation):
@@ -83,7 +109,7 @@ def test_each_story_says_what_it_is_about_and_ends_at_rest(path: Path) -> None:
     assert blocks[-1].output[-1] == "at rest"
 
 
-# ---- the format itself ---------------------------------------------------------------------------------------
+# ---- the format itself
 
 LITTLE = """\
 # A little one.
@@ -98,7 +124,9 @@ A LOCAL e4 [A.1 AUTHORITATIVE at n1]
 
 def test_a_transcript_reads_back_as_it_was_written() -> None:
     assert unparse(parse(LITTLE)) == LITTLE
-    assert parse(LITTLE)[1] == Block(["world n1=4", "put A n1", "show A"], ["A LOCAL e4 [A.1 AUTHORITATIVE at n1]"])
+    assert parse(LITTLE)[1] == Block(
+        ["world n1=4", "put A n1", "show A"], ["A LOCAL e4 [A.1 AUTHORITATIVE at n1]"]
+    )
 
 
 def test_a_changed_word_fails_and_recording_mends_it(tmp_path: Path) -> None:
@@ -119,7 +147,12 @@ def test_two_runs_say_the_same() -> None:
 def test_what_a_script_asks_for_in_vain_is_an_error_and_not_silence() -> None:
     story = Story()
     story.do(["world", "n1=4"])
-    for words in (["deliver", "Fetch"], ["finish", "n1", "LoadBlocks"], ["drop", "Free"], ["repeat", "CopyDone"]):
+    for words in (
+        ["deliver", "Fetch"],
+        ["finish", "n1", "LoadBlocks"],
+        ["drop", "Free"],
+        ["repeat", "CopyDone"],
+    ):
         with pytest.raises(AssertionError, match=r"nothing under way|no such work"):
             story.do(words)
 

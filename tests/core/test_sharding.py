@@ -7,16 +7,28 @@ from attrs import evolve
 
 from pinfold.core import commands as c
 from pinfold.core.answers import Refused
-from pinfold.core.directory import restoring
+from pinfold.core.directory.recovery import restoration
 from pinfold.core.errors import InvariantViolation, WorldError
-from pinfold.core.ids import HoldId, Key, Layout, SessionId, group_id, session_id, shard_of, shard_of_session
-from tests.directory_world import CLIENT, World, spec_of
+from pinfold.core.ids import (
+    HoldId,
+    Key,
+    Layout,
+    SessionId,
+    group_id,
+    session_id,
+    shard_of,
+    shard_of_session,
+)
+from tests.support.directory_harness import CLIENT, World, spec_of
 
 KEY = Key("tenant", "llama", "1", Layout(), "first", 4)
 
 
 def test_the_groups_of_a_chain_lie_in_one_shard_and_chains_in_all() -> None:
-    later = [evolve(KEY, prefix=f"later {n}", root="first", model=f"m{n}", layers=(n, n + 1)) for n in range(50)]
+    later = [
+        evolve(KEY, prefix=f"later {n}", root="first", model=f"m{n}", layers=(n, n + 1))
+        for n in range(50)
+    ]
     ids = {group_id(key) for key in (KEY, *later)}
     assert len(ids) == 51
     assert len({group[:2] for group in ids}) == 1
@@ -57,6 +69,6 @@ def test_no_revision_runs_into_the_shard_of_a_session() -> None:
     assert shard_of_session(session_id(4_095, 2**51 - 1)) == 4_095
     with pytest.raises(InvariantViolation, match="EPOCH-1"):
         session_id(0, 2**51)
-    assert restoring.beyond(2**32 - 1) < 2**51
+    assert restoration.beyond(2**32 - 1) < 2**51
     with pytest.raises(WorldError, match="clock"):
-        restoring.beyond(2**32)
+        restoration.beyond(2**32)

@@ -1,4 +1,6 @@
-"""A medium that is smaller than it was said to be: the node tells what is short, the directory counts it, and writes lift it."""
+"""A medium that is smaller than it was said to be: the node tells what is short, the directory
+counts it, and writes lift it.
+"""
 
 from __future__ import annotations
 
@@ -6,17 +8,17 @@ import pytest
 from attrs import evolve
 
 from pinfold.cli.doctor import _cluster
-from pinfold.cli.look import _status_lines
+from pinfold.cli.status import _status_lines
 from pinfold.core import commands as c
 from pinfold.core import events, orders, reports
 from pinfold.core.effects import CloneInstance, StoreBlocks
 from pinfold.core.ids import Reason, Role, Tier
 from pinfold.core.node.state import TierRoom
-from pinfold.core.node.tiers import in_memory_alone
+from pinfold.core.node.tiering import in_memory_alone
 from pinfold.processes import probe
 from pinfold.settings.sources import load
-from tests.directory_world import CLIENT, N1, N2, World, id_of, spec_of
-from tests.node_world import NodeWorld, config_of, copy_id, write_of
+from tests.support.directory_harness import CLIENT, N1, N2, World, id_of, spec_of
+from tests.support.node_harness import NodeWorld, config_of, copy_id, write_of
 
 
 def disk(slots: int = 20) -> NodeWorld:
@@ -39,11 +41,13 @@ def short_of(world: NodeWorld) -> int:
 
 def told(world: NodeWorld) -> list[int]:
     """The shortfalls in the heartbeats of the last step."""
-    beats = [send.message for send in world.ready.send if isinstance(send.message, reports.Heartbeat)]
+    beats = [
+        send.message for send in world.ready.send if isinstance(send.message, reports.Heartbeat)
+    ]
     return [sum(fill.short for fill in beat.tiers) for beat in beats]
 
 
-# ---- the node ------------------------------------------------------------------------------------------------
+# ---- the node
 
 
 def with_a_full_disk() -> NodeWorld:
@@ -54,7 +58,6 @@ def with_a_full_disk() -> NodeWorld:
         world.put(copy_id(number), f"g{number}")
     world.fail(world.work(CloneInstance), Reason.NO_SPACE)
     return world
-
 
 
 def test_a_write_without_room_tells_at_once_how_much_is_short() -> None:
@@ -107,7 +110,8 @@ def test_a_node_smaller_than_its_largest_group_reports_what_it_can_hold():
         world.put(copy_id(number), "g")
     world.complete(world.work(CloneInstance))
     world.fail(world.work(CloneInstance), Reason.NO_SPACE)
-    assert world.node.config.capacity - told(world)[-1] == 17  # 16 in DRAM and 2 on disk, less the scaled reserve
+    # 16 in DRAM and 2 on disk, less the scaled reserve.
+    assert world.node.config.capacity - told(world)[-1] == 17
 
 
 def test_reusing_freed_disk_space_keeps_the_shortfall():
@@ -132,7 +136,9 @@ def test_a_move_between_tiers_finds_out_too() -> None:
 
 
 def test_a_disk_that_has_room_again_is_tried_with_each_inventory() -> None:
-    """The directory gives the node no more than it has, so its memory does not fill, and nothing else writes to the disk."""
+    """The directory gives the node no more than it has, so its memory does not fill, and nothing
+    else writes to the disk.
+    """
     world = with_a_full_disk()
     world.complete_all()
     world.order(orders.Free(copy_id(1)))
@@ -154,7 +160,7 @@ def test_a_node_that_is_to_end_tries_all_the_same_to_write_its_memory_down() -> 
     assert in_memory_alone(world.node.state) == []
 
 
-# ---- the directory -------------------------------------------------------------------------------------------
+# ---- the directory
 
 
 def beat(world: World, short: int) -> None:
@@ -167,12 +173,18 @@ def test_status_and_doctor_say_whose_disk_is_short(monkeypatch: pytest.MonkeyPat
     world = World(N1, capacity=100)
     beat(world, 50)
     report = evolve(world.query(c.Status(CLIENT, "")), trouble="the disk is full")
-    assert "             short     the SSD disk is 200KiB short of its configured capacity" in _status_lines(report, [])
+    assert (
+        "             short     the SSD disk is 200KiB short of its configured capacity"
+        in _status_lines(report, [])
+    )
     monkeypatch.setattr(probe, "status", lambda *_: report)
     monkeypatch.setattr(probe, "why_unreached", lambda _: "")
     monkeypatch.setattr(probe, "node_status", lambda *_: None)
     settings = load({}).settings
-    found = {finding.what: (finding.verdict, finding.sentence) for finding in _cluster(settings, {}, 1_000)[0]}
+    found = {
+        finding.what: (finding.verdict, finding.sentence)
+        for finding in _cluster(settings, {}, 1_000)[0]
+    }
     assert found["groups"] == ("fail", "new groups are refused: the disk is full")
     assert found["node"][0] == "warn"
 
@@ -202,7 +214,11 @@ def test_file_headers_start_eviction():
     world = World(N1, capacity=100)
     first = [world.put(f"g{number}") for number in range(60)]
     fill = reports.TierFill(Tier.SSD, 100, 60, overhead=60)
-    world.step(reports.Heartbeat(N1, world.incarnation(N1), world.state.meta.term, world.state.numbers[N1], (fill,)))
+    world.step(
+        reports.Heartbeat(
+            N1, world.incarnation(N1), world.state.meta.term, world.state.numbers[N1], (fill,)
+        )
+    )
     world.tick()
     assert world.role(first[0]) is not Role.AUTHORITATIVE
 

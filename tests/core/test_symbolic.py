@@ -1,8 +1,10 @@
-"""Pure functions of the core, each with a property: by random examples always, and by symbolic ones on demand (`make find`).
+"""Pure functions of the core, each with a property: by random examples always, and by symbolic ones
+on demand (`make find`).
 
-The symbolic backend runs a property on numbers that stand for many and asks a solver for those that lead elsewhere, so it finds
-what only one number in a million does. It is a bug finder, no proof: it stops after so many paths (proofs/ has the proofs).
-The last test shows that it finds what as many random examples miss.
+The symbolic backend runs a property on numbers that stand for many and asks a solver for those that
+lead elsewhere, so it finds what only one number in a million does. It is a bug finder, no proof: it
+stops after so many paths (proofs/ has the proofs). The last test shows that it finds what as many
+random examples miss.
 """
 
 from __future__ import annotations
@@ -17,14 +19,25 @@ from hypothesis import strategies as st
 
 from pinfold.core.client import pacing
 from pinfold.core.commands import Move
-from pinfold.core.directory import policies, rows
+from pinfold.core.directory.policy import policies
+from pinfold.core.directory.records import transitions
+from pinfold.core.directory.records.table import TABLE
 from pinfold.core.directory.state import Copy, Group
-from pinfold.core.directory.table import TABLE
-from pinfold.core.ids import CopyId, GroupId, NodeName, Role, State, Tier, session_id, shard_of, shard_of_session
+from pinfold.core.ids import (
+    CopyId,
+    GroupId,
+    NodeName,
+    Role,
+    State,
+    Tier,
+    session_id,
+    shard_of,
+    shard_of_session,
+)
 from pinfold.core.node import allocator
 from pinfold.core.plain import PlainError, pack, unpack
 from pinfold.core.reports import Condition, InventoryEntry
-from tests.node_world import slots_in, spec_of
+from tests.support.node_harness import slots_in, spec_of
 
 PATHS = 60
 """Symbolic examples of each property."""
@@ -47,37 +60,59 @@ def over(**strategies: st.SearchStrategy[Any]) -> Callable[[Property], Property]
     return note
 
 
-# ---- properties ----------------------------------------------------------------------------------------------
+# ---- properties
 
 
-@over(level=st.integers(0, 10**8), at=MS, now=MS, later=MS, per_s=st.integers(0, 10**6), burst=BURST)
-def a_bucket_fills_up_to_its_burst_and_never_runs_out(level: int, at: int, now: int, later: int, per_s: int, burst: int) -> None:
+@over(
+    level=st.integers(0, 10**8), at=MS, now=MS, later=MS, per_s=st.integers(0, 10**6), burst=BURST
+)
+def a_bucket_fills_up_to_its_burst_and_never_runs_out(
+    level: int, at: int, now: int, later: int, per_s: int, burst: int
+) -> None:
     assume(level <= burst * 1000 and now <= later)
     bucket = pacing.TokenBucket(level, at)
-    full_now, full_later = pacing.level_at(bucket, now, per_s, burst), pacing.level_at(bucket, later, per_s, burst)
+    full_now, full_later = (
+        pacing.level_at(bucket, now, per_s, burst),
+        pacing.level_at(bucket, later, per_s, burst),
+    )
     assert level <= full_now <= full_later <= burst * 1000
 
 
 @over(level=st.integers(0, 10**8), at=MS, now=MS, per_s=st.integers(1, 10**6), burst=BURST)
-def the_wait_that_a_bucket_tells_is_exact(level: int, at: int, now: int, per_s: int, burst: int) -> None:
+def the_wait_that_a_bucket_tells_is_exact(
+    level: int, at: int, now: int, per_s: int, burst: int
+) -> None:
     assume(level <= burst * 1000 and at <= now)
     bucket, wait = pacing.take(pacing.TokenBucket(level, at), now, per_s, burst)
     if wait == 0:
         assert 0 <= bucket.level <= burst * 1000 - 1000
     else:
         assert bucket == pacing.TokenBucket(level, at)
-        assert pacing.level_at(bucket, now + wait, per_s, burst) >= 1000 > pacing.level_at(bucket, now + wait - 1, per_s, burst)
+        assert (
+            pacing.level_at(bucket, now + wait, per_s, burst)
+            >= 1000
+            > pacing.level_at(bucket, now + wait - 1, per_s, burst)
+        )
 
 
-@over(seed=st.integers(0, 2**64 - 1), attempt=SMALL, base=st.integers(0, 10_000), most=st.integers(0, 100_000))
-def a_pause_is_at_least_a_millisecond_and_within_its_bound(seed: int, attempt: int, base: int, most: int) -> None:
+@over(
+    seed=st.integers(0, 2**64 - 1),
+    attempt=SMALL,
+    base=st.integers(0, 10_000),
+    most=st.integers(0, 100_000),
+)
+def a_pause_is_at_least_a_millisecond_and_within_its_bound(
+    seed: int, attempt: int, base: int, most: int
+) -> None:
     _, pause = pacing.backoff_ms(seed, attempt, base, most)
     assert 1 <= pause <= max(1, most)
     assert pause <= max(1, base * 2 ** min(attempt, 32))
 
 
 @over(used=SMALL, capacity=SMALL, needed=SMALL, low=st.integers(0, 1000), high=st.integers(0, 1000))
-def freeing_stops_at_the_low_mark_or_where_the_need_fits(used: int, capacity: int, needed: int, low: int, high: int) -> None:
+def freeing_stops_at_the_low_mark_or_where_the_need_fits(
+    used: int, capacity: int, needed: int, low: int, high: int
+) -> None:
     assume(low <= high and used <= capacity)
     freed = policies.to_free(used, capacity, needed, policies.Watermarks(high, low))
     left = used - freed
@@ -91,7 +126,9 @@ def freeing_stops_at_the_low_mark_or_where_the_need_fits(used: int, capacity: in
 
 
 @over(size=SMALL, accessed=MS, now=MS, later=MS, priority=SMALL)
-def what_is_colder_goes_first_and_priority_keeps(size: int, accessed: int, now: int, later: int, priority: int) -> None:
+def what_is_colder_goes_first_and_priority_keeps(
+    size: int, accessed: int, now: int, later: int, priority: int
+) -> None:
     assume(now <= later)
     one = policies.Candidate(GroupId(b"g"), size, 0, accessed, priority=priority)
     weights = policies.Weights()
@@ -100,9 +137,17 @@ def what_is_colder_goes_first_and_priority_keeps(size: int, accessed: int, now: 
     assert score > policies.eviction_score(evolve(one, priority=priority + 1), now, weights)
 
 
-@over(sizes=st.lists(st.integers(1, 9), min_size=1, max_size=3), touched=st.permutations([0, 1, 2]), need=st.integers(-1, 40))
-def victims_are_as_few_as_the_order_allows(sizes: list[int], touched: Sequence[int], need: int) -> None:
-    candidates = [policies.Candidate(GroupId(bytes([i])), size, touched[i]) for i, size in enumerate(sizes)]
+@over(
+    sizes=st.lists(st.integers(1, 9), min_size=1, max_size=3),
+    touched=st.permutations([0, 1, 2]),
+    need=st.integers(-1, 40),
+)
+def victims_are_as_few_as_the_order_allows(
+    sizes: list[int], touched: Sequence[int], need: int
+) -> None:
+    candidates = [
+        policies.Candidate(GroupId(bytes([i])), size, touched[i]) for i, size in enumerate(sizes)
+    ]
     victims = policies.pick_victims(candidates, need, policies.lru, policies.Weights(), 0)
     order = [one.group for one in sorted(candidates, key=lambda one: one.last_touch)]
     assert victims == order[: len(victims)]
@@ -111,7 +156,12 @@ def victims_are_as_few_as_the_order_allows(sizes: list[int], touched: Sequence[i
     assert not freed or sum(freed[:-1]) < need
 
 
-@over(used=st.tuples(SMALL, SMALL, SMALL), capacity=st.tuples(SMALL, SMALL, SMALL), need=SMALL, number=MS)
+@over(
+    used=st.tuples(SMALL, SMALL, SMALL),
+    capacity=st.tuples(SMALL, SMALL, SMALL),
+    need=SMALL,
+    number=MS,
+)
 def a_place_has_room_and_there_is_one_if_any_has(
     used: tuple[int, ...], capacity: tuple[int, ...], need: int, number: int
 ) -> None:
@@ -134,14 +184,20 @@ def slots_are_given_once_and_come_back(capacity: int, first: int, second: int) -
     assert (two is None) == (first + second > capacity)
     if two is not None:
         assert not set(slots_in(one[1])) & set(slots_in(two[1]))
-        assert two[0].room == capacity - first - second == sum([page.bit_count() for page in two[0].free])
+        assert (
+            two[0].room
+            == capacity - first - second
+            == sum([page.bit_count() for page in two[0].free])
+        )
         bad = allocator.quarantine(two[0], two[1])
         assert (bad.room, bad.quarantined) == (two[0].room, second)
         assert allocator.give(allocator.lift(bad, two[1]), one[1]) == slots
 
 
 @over(failures=SMALL, opened=SMALL, at=MS, until=MS, now=MS)
-def a_breaker_holds_back_no_longer_than_its_longest_pause(failures: int, opened: int, at: int, until: int, now: int) -> None:
+def a_breaker_holds_back_no_longer_than_its_longest_pause(
+    failures: int, opened: int, at: int, until: int, now: int
+) -> None:
     limits = pacing.BreakerLimits()
     assume(until <= now)
     after = pacing.failed(pacing.Breaker(failures, at, opened, until), now, limits)
@@ -150,19 +206,59 @@ def a_breaker_holds_back_no_longer_than_its_longest_pause(failures: int, opened:
 
 
 @over(
-    state=st.sampled_from(State), role=st.sampled_from(Role), revision=SMALL, created=SMALL, copy_revision=SMALL,
-    readable=SMALL, others=SMALL, pins=SMALL, refs=SMALL, failures=st.integers(0, 40), store=st.booleans(),
-    absent=st.booleans(), gone=st.booleans(), leaving=st.booleans(),
-)  # fmt: skip
+    state=st.sampled_from(State),
+    role=st.sampled_from(Role),
+    revision=SMALL,
+    created=SMALL,
+    copy_revision=SMALL,
+    readable=SMALL,
+    others=SMALL,
+    pins=SMALL,
+    refs=SMALL,
+    failures=st.integers(0, 40),
+    store=st.booleans(),
+    absent=st.booleans(),
+    gone=st.booleans(),
+    leaving=st.booleans(),
+)
 def a_row_ends_where_its_table_says_and_nothing_goes_back(
-    state: State, role: Role, revision: int, created: int, copy_revision: int, readable: int, others: int, pins: int, refs: int,
-    failures: int, store: bool, absent: bool, gone: bool, leaving: bool,
-) -> None:  # fmt: skip
-    group = Group(SPEC.group, SPEC, state, epoch=revision, version=7, leaving=leaving, created=created, failures=failures)
-    copy = Copy(CopyId(0, copy_revision, 0), NodeName("n"), store, Tier.DRAM, role, 1, absent=absent)
-    known = rows.Known(revision + 1, readable=readable, others=others, pins=pins, refs=refs, gone=gone)
+    state: State,
+    role: Role,
+    revision: int,
+    created: int,
+    copy_revision: int,
+    readable: int,
+    others: int,
+    pins: int,
+    refs: int,
+    failures: int,
+    store: bool,
+    absent: bool,
+    gone: bool,
+    leaving: bool,
+) -> None:
+    group = Group(
+        SPEC.group,
+        SPEC,
+        state,
+        epoch=revision,
+        version=7,
+        leaving=leaving,
+        created=created,
+        failures=failures,
+    )
+    copy = Copy(
+        CopyId(0, copy_revision, 0), NodeName("n"), store, Tier.DRAM, role, 1, absent=absent
+    )
+    known = transitions.Known(
+        revision + 1, readable=readable, others=others, pins=pins, refs=refs, gone=gone
+    )
     for (_, _, its_role), row in TABLE.items():
-        if row.state is state and its_role == role and all(check.says(group, copy, known) for check in row.checks):
+        if (
+            row.state is state
+            and its_role == role
+            and all(check.says(group, copy, known) for check in row.checks)
+        ):
             after, kept = row.body(group, copy, known)
             assert after.state in row.to
             assert after.epoch in (revision, revision + 1)
@@ -184,9 +280,13 @@ def a_session_names_its_shard(shard: int, revision: int) -> None:
 
 
 @over(
-    shard=SMALL, revision=st.integers(0, 2**63 - 1), ordinal=SMALL,
-    condition=st.sampled_from(Condition), epoch=st.integers(0, 2**63 - 1), allow=st.booleans(),
-)  # fmt: skip
+    shard=SMALL,
+    revision=st.integers(0, 2**63 - 1),
+    ordinal=SMALL,
+    condition=st.sampled_from(Condition),
+    epoch=st.integers(0, 2**63 - 1),
+    allow=st.booleans(),
+)
 def what_is_packed_comes_out_the_same(
     shard: int, revision: int, ordinal: int, condition: Condition, epoch: int, allow: bool
 ) -> None:
@@ -198,7 +298,9 @@ def what_is_packed_comes_out_the_same(
 
 @over(
     plain=st.recursive(
-        st.one_of(st.integers(), st.booleans(), st.text(max_size=2)), lambda inner: st.lists(inner, max_size=4), max_leaves=5
+        st.one_of(st.integers(), st.booleans(), st.text(max_size=2)),
+        lambda inner: st.lists(inner, max_size=4),
+        max_leaves=5,
     )
 )
 def what_is_no_message_is_refused_as_such(plain: Any) -> None:
@@ -211,11 +313,13 @@ def what_is_no_message_is_refused_as_such(plain: Any) -> None:
 
 
 @over(left=st.tuples(SMALL, SMALL, SMALL), right=st.tuples(SMALL, SMALL, SMALL))
-def different_copies_read_differently(left: tuple[int, int, int], right: tuple[int, int, int]) -> None:
+def different_copies_read_differently(
+    left: tuple[int, int, int], right: tuple[int, int, int]
+) -> None:
     assert (str(CopyId(*left)) == str(CopyId(*right))) == (left == right)
 
 
-# ---- the two ways --------------------------------------------------------------------------------------------
+# ---- the two ways
 
 
 def random_form(wanted: Property, **changes: Any) -> Callable[[], None]:
@@ -226,7 +330,12 @@ def random_form(wanted: Property, **changes: Any) -> Callable[[], None]:
 def symbolic_form(wanted: Property) -> Callable[[], None]:
     checks = [HealthCheck.too_slow, HealthCheck.filter_too_much, HealthCheck.data_too_large]
     return random_form(
-        wanted, backend="crosshair", max_examples=PATHS, database=None, derandomize=False, suppress_health_check=checks
+        wanted,
+        backend="crosshair",
+        max_examples=PATHS,
+        database=None,
+        derandomize=False,
+        suppress_health_check=checks,
     )
 
 
@@ -242,8 +351,12 @@ def test_symbolic_examples(wanted: Property) -> None:
 
 
 @pytest.mark.nightly
-def test_the_symbolic_backend_finds_what_random_examples_miss(monkeypatch: pytest.MonkeyPatch) -> None:
-    """One rate in a million fills a bucket beyond its burst: as many random examples pass, the symbolic ones don't."""
+def test_the_symbolic_backend_finds_what_random_examples_miss(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """One rate in a million fills a bucket beyond its burst: as many random examples pass, the
+    symbolic ones don't.
+    """
     right = pacing.level_at
 
     def wrong(bucket: pacing.TokenBucket, now: int, per_s: int, burst: int) -> int:

@@ -11,8 +11,7 @@ from unittest.mock import patch
 import pytest
 
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
-
-from .outside import ON_CPU, make_model
+from tests.engines.helpers import ON_CPU, make_model
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -28,7 +27,9 @@ def model(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def module_cluster(tmp_path_factory):
-    with LocalCluster(ClusterOptions(("n1", "n2"), tmp_path_factory.mktemp("shared") / "cluster")) as cluster:
+    with LocalCluster(
+        ClusterOptions(("n1", "n2"), tmp_path_factory.mktemp("shared") / "cluster")
+    ) as cluster:
         yield cluster
 
 

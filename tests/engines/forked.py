@@ -8,7 +8,7 @@ from contextlib import contextmanager, suppress
 from tempfile import NamedTemporaryFile
 from unittest.mock import patch
 
-from .outside import transfer_config
+from tests.engines.helpers import transfer_config
 
 
 def prompt_of(seed, tokens=600):
@@ -42,7 +42,7 @@ class Remote:
 
 
 def _child(pipe, log, environment):
-    from .life import serve
+    from tests.engines.engine_process import serve
 
     os.setpgid(0, 0)
     os.environ.update(environment)
@@ -53,9 +53,12 @@ def _child(pipe, log, environment):
 
 @contextmanager
 def engine(model, endpoint, extra=None, environment=None, **options):
-    """An engine with the documented configuration. `extra`: options of the connector. `options`: those of vLLM."""
+    """An engine with the documented configuration.
+
+    `extra`: options of the connector. `options`: those of vLLM.
+    """
     context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(["tests.engines.life"])
+    context.set_forkserver_preload(["tests.engines.engine_process"])
     ours, theirs = context.Pipe()
     with ours, NamedTemporaryFile("r") as output:
         process = context.Process(target=_child, args=(theirs, output.name, environment or {}))
@@ -64,7 +67,9 @@ def engine(model, endpoint, extra=None, environment=None, **options):
             process.start()
         remote = Remote(process, ours, output)
         try:
-            remote.start(model, **{"kv_transfer_config": transfer_config(endpoint, **extra or {})} | options)
+            remote.start(
+                model, **{"kv_transfer_config": transfer_config(endpoint, **extra or {})} | options
+            )
             yield remote
             if process.is_alive():
                 remote.stop()

@@ -1,4 +1,7 @@
-"""LMCache's real classes on a cluster, and its own tests (`make engines`). Where the usual checks have no LMCache, they skip."""
+"""LMCache's real classes on a cluster, and its own tests (`make engines`).
+
+Where the usual checks have no LMCache, they skip.
+"""
 
 from __future__ import annotations
 
@@ -15,19 +18,20 @@ from urllib.request import urlopen
 
 from pinfold.processes.cluster import LocalCluster
 from pinfold.processes.probe import free_port
-from tests.running import until
-
-from .outside import SLOW, judged, needs, pasted
+from tests.engines.helpers import SLOW, judged, needs, pasted
+from tests.support.processes import until
 
 pytestmark = needs("lmcache")
-THEIR_TESTS = Path(os.environ.get("PINFOLD_LMCACHE_SOURCE", "."), "tests/v1/distributed/test_mock_l2_adapter.py")
+THEIR_TESTS = Path(
+    os.environ.get("PINFOLD_LMCACHE_SOURCE", "."), "tests/v1/distributed/test_mock_l2_adapter.py"
+)
 NOT_OURS = {"test_store_completion_is_delayed_by_bandwidth": "their mock pretends to be slow"}
 """Of LMCache's 44 tests of its adapters."""
 
 
 @SLOW
 def test_lmcaches_own_tests_of_its_adapters_judge_ours(cluster: LocalCluster) -> None:
-    told = judged("judge_lmcache", THEIR_TESTS.resolve(), NOT_OURS, cluster.endpoint)
+    told = judged("upstream_lmcache", THEIR_TESTS.resolve(), NOT_OURS, cluster.endpoint)
     assert "43 passed, 1 deselected" in told, told
 
 
@@ -52,11 +56,17 @@ def look_up(manager: Any, keys: list[Any], layout: Any) -> int:
     from lmcache.v1.distributed.api import GroupedObjectKeys, PrefetchTaskSpec
 
     handle = manager.submit_prefetch_task(PrefetchTaskSpec([GroupedObjectKeys(keys, 0, layout)]))
-    found: int = until(lambda: manager.query_prefetch_status(handle), "it was looked up").hit_cells[0].popcount()
+    found: int = (
+        until(lambda: manager.query_prefetch_status(handle), "it was looked up")
+        .hit_cells[0]
+        .popcount()
+    )
     return found
 
 
-def test_another_server_loads_what_the_first_has_stored_and_one_with_another_data_type_does_not(cluster: LocalCluster) -> None:
+def test_another_server_loads_what_the_first_has_stored_and_one_with_another_data_type_does_not(
+    cluster: LocalCluster,
+) -> None:
     import torch
     from lmcache.v1.distributed.api import MemoryLayoutDesc, ObjectKey
     from lmcache.v1.distributed.storage_manager import l1_owners_of
@@ -68,11 +78,16 @@ def test_another_server_loads_what_the_first_has_stored_and_one_with_another_dat
         for number, key in enumerate(keys[:6]):
             reserved[key].tensor.fill_(number + 1)
         first.finish_write(list(reserved), l1_owners_of(reserved))
-        until(lambda: first.report_status()["l2_adapters"][0]["chunks"].get("stored") == 6, "all are stored")
+        until(
+            lambda: first.report_status()["l2_adapters"][0]["chunks"].get("stored") == 6,
+            "all are stored",
+        )
     with storage(cluster.endpoint) as second:
         assert look_up(second, keys, layout) == 6
         with second.read_prefetched_results(keys[:6]) as objects:
-            assert [each.tensor.unique().tolist() for each in objects] == [[number + 1] for number in range(6)]
+            assert [each.tensor.unique().tolist() for each in objects] == [
+                [number + 1] for number in range(6)
+            ]
     with storage(cluster.endpoint) as other:
         assert look_up(other, keys, MemoryLayoutDesc(layout.shapes, [torch.float16])) == 0
 
@@ -80,16 +95,27 @@ def test_another_server_loads_what_the_first_has_stored_and_one_with_another_dat
 @SLOW
 def test_the_pasted_line_starts_a_server_that_tells_of_us(cluster: LocalCluster) -> None:
     port, http = free_port(), free_port()
-    words = [*pasted("lmcache.md", cluster.endpoint), "--l1-size-gb", "0.05", "--no-l1-use-lazy", "--port", str(port)]
+    words = [
+        *pasted("lmcache.md", cluster.endpoint),
+        "--l1-size-gb",
+        "0.05",
+        "--no-l1-use-lazy",
+        "--port",
+        str(port),
+    ]
     words[0] = str(Path(sys.executable).with_name("lmcache"))
 
     def status() -> Any:
         with suppress(URLError), urlopen(f"http://127.0.0.1:{http}/status", timeout=5) as answer:
             return json.load(answer)
 
-    with subprocess.Popen([*words, "--host", "127.0.0.1", "--http-host", "127.0.0.1", "--http-port", str(http)]) as server:
+    with subprocess.Popen(
+        [*words, "--host", "127.0.0.1", "--http-host", "127.0.0.1", "--http-port", str(http)]
+    ) as server:
         try:
-            adapters = until(status, "the server answers", wait_s=120)["storage_manager"]["l2_adapters"]
+            adapters = until(status, "the server answers", wait_s=120)["storage_manager"][
+                "l2_adapters"
+            ]
             assert adapters == [{"is_healthy": True, "type": "pinfold", "chunks": {}}]
         finally:
             server.terminate()

@@ -15,17 +15,21 @@ from unittest.mock import Mock
 import pytest
 
 from pinfold.local import LocalCache
-from tests.engine_world import share
-from tests.running import WAIT_S, until
-
-from .outside import needs
+from tests.engines.helpers import needs
+from tests.support.engine_cluster import share
+from tests.support.processes import WAIT_S, until
 
 pytestmark = needs("lmcache")
 SIZE = 4_096
 if find_spec("lmcache"):
     import torch
     from lmcache.v1.distributed.api import MemoryLayoutDesc, ObjectKey
-    from lmcache.v1.memory_management import MemoryFormat, MemoryObj, MemoryObjMetadata, TensorMemoryObj
+    from lmcache.v1.memory_management import (
+        MemoryFormat,
+        MemoryObj,
+        MemoryObjMetadata,
+        TensorMemoryObj,
+    )
 
     KEYS = [ObjectKey(bytes([number]) * 32, "m", 0) for number in range(4)]
 
@@ -38,8 +42,12 @@ def memory_object(layout=None):
     """Filled with random bytes."""
     layout = layout or layout_of()
     [shape], [dtype] = layout.shapes, layout.dtypes
-    data = torch.frombuffer(bytearray(os.urandom(shape.numel() * dtype.itemsize)), dtype=torch.uint8)
-    metadata = MemoryObjMetadata(shape, dtype, 0, len(data), 1, fmt=MemoryFormat.KV_2LTD, shapes=[shape], dtypes=[dtype])
+    data = torch.frombuffer(
+        bytearray(os.urandom(shape.numel() * dtype.itemsize)), dtype=torch.uint8
+    )
+    metadata = MemoryObjMetadata(
+        shape, dtype, 0, len(data), 1, fmt=MemoryFormat.KV_2LTD, shapes=[shape], dtypes=[dtype]
+    )
     return TensorMemoryObj(data, metadata, None)
 
 
@@ -52,7 +60,9 @@ def bits(bitmap, keys):
 
 
 def notified(server):
-    return [(name.removeprefix("on_l2_keys_"), args[0]) for name, args, _ in server.listener.mock_calls]
+    return [
+        (name.removeprefix("on_l2_keys_"), args[0]) for name, args, _ in server.listener.mock_calls
+    ]
 
 
 @pytest.fixture
@@ -67,7 +77,9 @@ def cache_fixture() -> Iterator[LocalCache]:
 
 
 @pytest.fixture(name="server")
-def server_fixture(adapter: Any, cache: LocalCache, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Any]]:
+def server_fixture(
+    adapter: Any, cache: LocalCache, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Callable[..., Any]]:
     """LMCache's servers on one cluster."""
     share(cache, monkeypatch)
     made = []
@@ -99,7 +111,9 @@ def store(server: Any, keys: list[ObjectKey], objects: list[MemoryObj]) -> int:
 
 
 def find(server: Any, keys: list[ObjectKey], layout: Any = None) -> list[bool]:
-    number = server.submit_lookup_and_lock_task(keys, dict.fromkeys(range(2), layout or layout_of()))
+    number = server.submit_lookup_and_lock_task(
+        keys, dict.fromkeys(range(2), layout or layout_of())
+    )
     heard(server.get_lookup_and_lock_event_fd())
     found: list[bool] = bits(server.query_lookup_and_lock_result(number), keys)
     assert server.query_lookup_and_lock_result(number) is None
@@ -130,7 +144,15 @@ def test_what_one_server_has_stored_another_finds_and_loads(server: Callable[...
 
 
 @pytest.mark.parametrize(
-    "change", [{"model_name": "n"}, {"kv_rank": 1}, {"object_group_id": 1}, {"cache_salt": "s"}, {"chunk_hash": b"h"}], ids=str
+    "change",
+    [
+        {"model_name": "n"},
+        {"kv_rank": 1},
+        {"object_group_id": 1},
+        {"cache_salt": "s"},
+        {"chunk_hash": b"h"},
+    ],
+    ids=str,
 )
 def test_another_name_is_another_chunk(server: Callable[..., Any], change: dict[str, Any]) -> None:
     store(server(), KEYS[:1], random_objects(1))
@@ -171,14 +193,21 @@ def test_the_accounting_is_bounded_and_follows_evictions(server, adapter, cache,
     store(one, KEYS, random_objects(4))
     assert (len(one._known), one.get_usage().total_bytes_used) == (3, 3 * SIZE)
     cache.purge("default")
-    until(lambda: len(one._known) == one.get_usage().total_bytes_used == 0, "the evictions are noticed")
+    until(
+        lambda: len(one._known) == one.get_usage().total_bytes_used == 0,
+        "the evictions are noticed",
+    )
 
 
-def test_the_same_tokens_with_other_last_bits_are_stored_already(server: Callable[..., Any]) -> None:
+def test_the_same_tokens_with_other_last_bits_are_stored_already(
+    server: Callable[..., Any],
+) -> None:
     assert [store(server(), KEYS, random_objects(4)) for _ in range(2)] == [4 * SIZE] * 2
 
 
-def test_what_is_found_is_held_until_all_of_it_is_unlocked(server: Callable[..., Any], cache: LocalCache) -> None:
+def test_what_is_found_is_held_until_all_of_it_is_unlocked(
+    server: Callable[..., Any], cache: LocalCache
+) -> None:
     one = server()
     store(one, KEYS, random_objects(4))
     find(one, KEYS)
@@ -203,7 +232,9 @@ def test_a_chunk_that_is_gone_is_told_and_the_others_land(server: Callable[..., 
     assert content(*mine[::2]) == content(*objects[::2])
 
 
-def test_what_a_serde_has_made_may_be_smaller_than_the_room_for_it(server: Callable[..., Any], cache: LocalCache) -> None:
+def test_what_a_serde_has_made_may_be_smaller_than_the_room_for_it(
+    server: Callable[..., Any], cache: LocalCache
+) -> None:
     one, room = server(layout="zstd of bfloat16"), memory_object()
     small = memory_object(layout_of((101,), "uint8"))
     store(one, KEYS[:1], [small])
@@ -221,7 +252,9 @@ def test_a_job_that_raises_is_reported_as_failed(server: Callable[..., Any]) -> 
     assert find(one, [replace(KEYS[0], object_group_id=7)]) == [False]
 
 
-def test_nobody_waits_for_a_cluster_that_is_away_and_each_job_is_reported_once(adapter: Any, unreachable: str) -> None:
+def test_nobody_waits_for_a_cluster_that_is_away_and_each_job_is_reported_once(
+    adapter: Any, unreachable: str
+) -> None:
     alone = adapter.PinfoldL2Adapter({"endpoint": unreachable, "timeout": "2s", "threads": 2})
     begun = time.monotonic()
     stored = alone.submit_store_task(KEYS, random_objects(4))
@@ -229,12 +262,23 @@ def test_nobody_waits_for_a_cluster_that_is_away_and_each_job_is_reported_once(a
     loaded = alone.submit_load_task(KEYS, random_objects(4))
     alone.submit_unlock(KEYS)
     assert alone.pop_completed_store_tasks() == {}  # they are under way: nobody has waited for them
-    assert (alone.query_lookup_and_lock_result(found), alone.query_load_result(loaded)) == (None, None)
-    for event in (alone.get_store_event_fd(), alone.get_lookup_and_lock_event_fd(), alone.get_load_event_fd()):
+    assert (alone.query_lookup_and_lock_result(found), alone.query_load_result(loaded)) == (
+        None,
+        None,
+    )
+    for event in (
+        alone.get_store_event_fd(),
+        alone.get_lookup_and_lock_event_fd(),
+        alone.get_load_event_fd(),
+    ):
         heard(event)
     assert time.monotonic() - begun >= 1
     assert alone.pop_completed_store_tasks() == {stored: -1}
-    assert bits(alone.query_lookup_and_lock_result(found), KEYS) == bits(alone.query_load_result(loaded), KEYS) == [False] * 4
+    assert (
+        bits(alone.query_lookup_and_lock_result(found), KEYS)
+        == bits(alone.query_load_result(loaded), KEYS)
+        == [False] * 4
+    )
     numbers = [alone.submit_store_task(KEYS, random_objects(4)) for _ in range(3)]
     alone.close()
     assert alone.pop_completed_store_tasks() == dict.fromkeys(numbers, -1)

@@ -4,7 +4,7 @@ import os
 import subprocess
 import sys
 
-from .outside import ROOT, needs
+from tests.engines.helpers import ROOT, needs
 
 pytestmark = needs("vllm")
 NEWEST = ROOT / "build" / "newest"
@@ -15,4 +15,9 @@ def test_the_newest_vllm_and_sglang():
     assert (NEWEST / "sglang").is_dir()
     files = [f"tests/engines/test_{name}.py" for name in ("vllm_tier", "vllm_guards", "sglang")]
     command = [sys.executable, "-m", "pytest", "-q", "-m", "not nightly", *files]
-    subprocess.run(command, cwd=ROOT, env=os.environ | {"PYTHONPATH": str(NEWEST), "VLLM_TARGET_DEVICE": "cpu"}, check=True)
+    subprocess.run(
+        command,
+        cwd=ROOT,
+        env=os.environ | {"PYTHONPATH": str(NEWEST), "VLLM_TARGET_DEVICE": "cpu"},
+        check=True,
+    )

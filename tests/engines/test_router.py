@@ -13,25 +13,35 @@ from urllib.request import urlopen
 
 import pytest
 
-from pinfold.job.trace import TraceRequest, read_trace
 from pinfold.processes.cluster import LocalCluster
-from tests.running import until
-
-from .outside import SLOW, ask, needs, routed, serving
+from pinfold.workloads.trace import TraceRequest, read_trace
+from tests.engines.helpers import SLOW, ask, needs, routed, serving
+from tests.support.processes import until
 
 pytestmark = [*needs("vllm"), SLOW]
 REQUESTS = 300
 BLOCKS_MAX = 60
 BLOCK_TOKENS = 32
-"""A block of the trace has 512 tokens. So scaled, prompts have 740 in the mean and 1,920 at most."""
+"""A block of the trace has 512 tokens. So scaled, prompts have 740 in the mean and 1,920 at
+most.
+"""
 LOOKED_AT = 6_000
-SEEN = {"vllm:prefix_cache_hits_total": "own", "vllm:external_prefix_cache_hits_total": "shared",
-        "vllm:time_to_first_token_seconds_sum": "waited_s"}  # fmt: skip
+SEEN = {
+    "vllm:prefix_cache_hits_total": "own",
+    "vllm:external_prefix_cache_hits_total": "shared",
+    "vllm:time_to_first_token_seconds_sum": "waited_s",
+}
 
 
 def conversations(trace: Path) -> list[TraceRequest]:
-    """Of the trace's beginning, the first requests of conversations with several turns, in its order."""
-    short = [request for request in read_trace(trace, LOOKED_AT) if 2 < len(request.hash_ids) <= BLOCKS_MAX]
+    """Of the trace's beginning, the first requests of conversations with several turns, in its
+    order.
+    """
+    short = [
+        request
+        for request in read_trace(trace, LOOKED_AT)
+        if 2 < len(request.hash_ids) <= BLOCKS_MAX
+    ]
     turns = defaultdict(list)
     for request in short:
         turns[request.hash_ids[2]].append(request)
@@ -54,7 +64,9 @@ def counted(urls: Sequence[str]) -> dict[str, float]:
     found = dict.fromkeys(SEEN.values(), 0.0)
     for url in urls:
         with urlopen(f"{url}/metrics", timeout=10) as answer:
-            for name, value in re.findall(r"^(\S+?)(?:\{.*\})? (\S+)$", answer.read().decode(), re.MULTILINE):
+            for name, value in re.findall(
+                r"^(\S+?)(?:\{.*\})? (\S+)$", answer.read().decode(), re.MULTILINE
+            ):
                 if name in SEEN:
                     found[SEEN[name]] += float(value)
     return found
@@ -72,15 +84,26 @@ def test_the_router_sends_conversations_back_and_outlives_an_engine(
         for policy in ("round_robin", "cost"):
             before = counted(engines)
             with routed(engines, policy=policy) as url:
-                # One after the other: in a queue the least busy engine is the best, as the next one has all from pinfold.
+                # One after the other: in a queue the least busy engine is the best, as the next one
+                # has all from pinfold.
                 answers = [ask(url, model, prompt_of(request, policy), 1) for request in requests]
             assert all(answer["choices"] for answer in answers)
             found[policy] = {name: value - before[name] for name, value in counted(engines).items()}
         with capsys.disabled():
-            print("\n", {"prompt tokens": sum(len(request.hash_ids) for request in requests) * BLOCK_TOKENS}, found)
+            print(
+                "\n",
+                {
+                    "prompt tokens": sum(len(request.hash_ids) for request in requests)
+                    * BLOCK_TOKENS
+                },
+                found,
+            )
         assert found["cost"]["own"] > 1.2 * found["round_robin"]["own"]
         with routed(engines) as url:
-            asked = [pool.submit(ask, url, model, prompt_of(request, "killed"), 1) for request in requests[:60]]
+            asked = [
+                pool.submit(ask, url, model, prompt_of(request, "killed"), 1)
+                for request in requests[:60]
+            ]
             until(lambda: sum(one.done() for one in asked) >= 20, "some are answered", wait_s=300)
             process.kill()
             assert all(one.result()["choices"] for one in asked)

@@ -1,6 +1,8 @@
-"""SGLang's loader, configuration and host memory with our storage (`make engines`). The usual checks have no SGLang, and skip.
+"""SGLang's loader, configuration and host memory with our storage (`make engines`). The usual
+checks have no SGLang, and skip.
 
-No whole engine: there is none without a GPU's kernels. What SGLang imports of them, and never calls here, has stand-ins.
+No whole engine: there is none without a GPU's kernels. What SGLang imports of them, and never calls
+here, has stand-ins.
 """
 
 from __future__ import annotations
@@ -19,14 +21,21 @@ from typing import Any
 import pytest
 
 from pinfold import connect
-
-from .outside import make_lora, make_model, needs, pasted
+from tests.engines.helpers import make_lora, make_model, needs, pasted
 
 pytestmark = needs("sglang")
 ABSENT = {"gguf", "sgl_kernel", "torchvision"}
 PAGE, PAGES = 8, 8
 KEYS = [f"{number:064x}" for number in range(PAGES)]
-PLACE = {"tp_rank": 0, "tp_size": 1, "pp_rank": 0, "pp_size": 1, "attn_cp_rank": 0, "attn_cp_size": 1, "is_mla_model": False}
+PLACE = {
+    "tp_rank": 0,
+    "tp_size": 1,
+    "pp_rank": 0,
+    "pp_size": 1,
+    "attn_cp_rank": 0,
+    "attn_cp_size": 1,
+    "is_mla_model": False,
+}
 
 
 class Nothing(type):
@@ -48,7 +57,11 @@ class Stands(ModuleType):
 
 class StandIns(MetaPathFinder, Loader):
     def find_spec(self, fullname: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
-        return ModuleSpec(fullname, self, is_package=True) if fullname.partition(".")[0] in ABSENT else None
+        return (
+            ModuleSpec(fullname, self, is_package=True)
+            if fullname.partition(".")[0] in ABSENT
+            else None
+        )
 
     def create_module(self, spec: ModuleSpec) -> ModuleType:
         return Stands(spec.name)
@@ -76,13 +89,32 @@ def host_pool(dtype: Any, layout: str, page: int = PAGE) -> Any:
     from sglang.srt.mem_cache.device_pool_info import KVBufferLayout, KVBuffers, MHABufferInfo
     from sglang.srt.mem_cache.pool_host.mha import MHATokenToKVPoolHost
 
-    layers, none = tuple(torch.zeros(PAGE * PAGES, 2, 16, dtype=dtype) for _ in range(3)), torch.zeros(3, dtype=torch.uint64)
-    buffers = KVBuffers(k=layers, v=layers, k_data_ptrs=none, v_data_ptrs=none, layout=KVBufferLayout.NHD)
+    layers, none = (
+        tuple(torch.zeros(PAGE * PAGES, 2, 16, dtype=dtype) for _ in range(3)),
+        torch.zeros(3, dtype=torch.uint64),
+    )
+    buffers = KVBuffers(
+        k=layers, v=layers, k_data_ptrs=none, v_data_ptrs=none, layout=KVBufferLayout.NHD
+    )
     info = MHABufferInfo(
-        buffers=buffers, page_size=page, head_num=2, head_dim=16, v_head_dim=16, dtype=dtype, device=torch.device("cpu")
+        buffers=buffers,
+        page_size=page,
+        head_num=2,
+        head_dim=16,
+        v_head_dim=16,
+        dtype=dtype,
+        device=torch.device("cpu"),
     )
     return MHATokenToKVPoolHost(
-        info, 2.0, 0, page, layout, pin_memory=False, device_capacity_tokens=PAGE * PAGES, start_layer=0, end_layer=3
+        info,
+        2.0,
+        0,
+        page,
+        layout,
+        pin_memory=False,
+        device_capacity_tokens=PAGE * PAGES,
+        start_layer=0,
+        end_layer=3,
     )
 
 
@@ -91,7 +123,10 @@ def mamba_pool():
     from sglang.srt.mem_cache.device_pool_info import MambaStateBufferInfo
     from sglang.srt.mem_cache.pool_host.mamba import MambaPoolHost
 
-    info = MambaStateBufferInfo(temporal=torch.zeros(2, PAGES, 4, 8), conv=(torch.zeros(2, PAGES, 8, 4, dtype=torch.bfloat16),))
+    info = MambaStateBufferInfo(
+        temporal=torch.zeros(2, PAGES, 4, 8),
+        conv=(torch.zeros(2, PAGES, 8, 4, dtype=torch.bfloat16),),
+    )
     return MambaPoolHost(info, 2.0, 0, device_capacity=PAGES, pin_memory=False, layout="page_first")
 
 
@@ -115,9 +150,15 @@ def server(endpoint, dtype="bfloat16", *, place=None, layout=None, page=PAGE, **
     assert words[:3] == ["python", "-m", "sglang.launch_server"]
     given = parser().parse_args(words[3:])
     assert given.enable_hierarchical_cache
-    extra, *_ = HybridCacheController.parse_storage_backend_extra_config(given.hicache_storage_backend_extra_config)
+    extra, *_ = HybridCacheController.parse_storage_backend_extra_config(
+        given.hicache_storage_backend_extra_config
+    )
     config = HiCacheStorageConfig(
-        **PLACE, enable_storage_metrics=False, is_page_first_layout=True, model_name="m", extra_config=extra | changes
+        **PLACE,
+        enable_storage_metrics=False,
+        is_page_first_layout=True,
+        model_name="m",
+        extra_config=extra | changes,
     )
     vars(config).update(place or {})
     pool = host_pool(getattr(torch, dtype), layout or given.hicache_mem_layout, page)
@@ -132,10 +173,13 @@ def start(shared, model, monkeypatch):
     from sglang.srt import runtime_context
     from sglang.srt.server_args import ServerArgs
 
-    monkeypatch.setattr("pinfold.engines.sglang._started_ns", time.time_ns)  # as if each were a new process
+    # As if each were a new process.
+    monkeypatch.setattr("pinfold.engines.sglang._started_ns", time.time_ns)
 
     def make(args=None, resolved=None, **options):
-        given = {"model_path": str(model), "served_model_name": "alias", "device": "cpu"} | (args or {})
+        given = {"model_path": str(model), "served_model_name": "alias", "device": "cpu"} | (
+            args or {}
+        )
         parsed = ServerArgs(**given)
         parsed.resolve_once()
         parsed.check_server_args()
@@ -154,7 +198,9 @@ def start(shared, model, monkeypatch):
 def fill(storage, keys=KEYS):
     import torch
 
-    assert all(storage.batch_set_v1(keys, torch.arange(storage.mem_pool_host.page_size * len(keys))))
+    assert all(
+        storage.batch_set_v1(keys, torch.arange(storage.mem_pool_host.page_size * len(keys)))
+    )
     return storage
 
 
@@ -167,15 +213,22 @@ def test_a_second_server_loads_equal_bytes(start, shared, interface):
     pool.kv_buffer.copy_(torch.rand(pool.kv_buffer.shape))
     if interface:
         fill(first, KEYS[:6])
-        assert second.batch_get_v1(KEYS, PAGE + torch.arange(PAGE * PAGES)) == [True] * 6 + [False] * 2
+        assert (
+            second.batch_get_v1(KEYS, PAGE + torch.arange(PAGE * PAGES)) == [True] * 6 + [False] * 2
+        )
     else:
         assert first.set(KEYS[0], pool.get_data_page(0))
         assert first.batch_set(KEYS[1:6], [pool.get_data_page(page * PAGE) for page in range(1, 6)])
-        for page, read in enumerate(second.batch_get(KEYS[:6], [mine.get_dummy_flat_data_page() for _ in range(6)]), 1):
+        for page, read in enumerate(
+            second.batch_get(KEYS[:6], [mine.get_dummy_flat_data_page() for _ in range(6)]), 1
+        ):
             mine.set_from_flat_data_page(page * PAGE, read)
         assert second.get(KEYS[6], mine.get_dummy_flat_data_page()) is None
     assert (second.batch_exists([*KEYS, KEYS[0]]), second.exists(KEYS[6])) == (6, False)
-    assert all(torch.equal(mine.get_data_page((page + 1) * PAGE), pool.get_data_page(page * PAGE)) for page in range(6))
+    assert all(
+        torch.equal(mine.get_data_page((page + 1) * PAGE), pool.get_data_page(page * PAGE))
+        for page in range(6)
+    )
     with connect(shared["endpoint"]) as client:
         assert len(client.list_groups(tenant=shared["tenant"], model="alias").groups) == 6
 
@@ -183,20 +236,36 @@ def test_a_second_server_loads_equal_bytes(start, shared, interface):
 def test_different_servers_share_nothing(start, tmp_path):
     """Each server misses the pages of all before it."""
     changes = [
-        {}, {"dtype": "float16"}, {"layout": "layer_first"}, {"page": 4}, {"tenant": "other"}, {"revision": "v2"},
-        *[{"place": {f"{kind}_{what}": 2}} for kind in ("tp", "pp", "attn_cp", "dcp") for what in ("rank", "size")],
+        {},
+        {"dtype": "float16"},
+        {"layout": "layer_first"},
+        {"page": 4},
+        {"tenant": "other"},
+        {"revision": "v2"},
+        *[
+            {"place": {f"{kind}_{what}": 2}}
+            for kind in ("tp", "pp", "attn_cp", "dcp")
+            for what in ("rank", "size")
+        ],
         {"args": {"model_path": str(make_model(tmp_path / "other", 8))}},
         {"args": {"json_model_override_args": '{"rms_norm_eps": 0.1}'}},
-        *[{"args": {"load_format": "dummy"}}] * 2, *[{"resolved": {"weight_version": "2"}}] * 2,
+        *[{"args": {"load_format": "dummy"}}] * 2,
+        *[{"resolved": {"weight_version": "2"}}] * 2,
         *[{"resolved": {"kv_cache_dtype": dtype}} for dtype in ("fp8_e4m3", "fp8_e5m2")],
-        {"resolved": {"quantization": "fp8"}}, {"resolved": {"attention_backend": "fa3"}},
+        {"resolved": {"quantization": "fp8"}},
+        {"resolved": {"attention_backend": "fa3"}},
         {"resolved": {"speculative_draft_model_path": str(tmp_path / "other")}},
-    ]  # fmt: skip
+    ]
     for change in changes:
         storage = start(**change)
         assert storage.batch_exists(KEYS) == 0, change
         fill(storage)
-    assert start({"model_path": str(make_model(tmp_path / "copy")), "served_model_name": "b"}).batch_exists(KEYS) == PAGES
+    assert (
+        start(
+            {"model_path": str(make_model(tmp_path / "copy")), "served_model_name": "b"}
+        ).batch_exists(KEYS)
+        == PAGES
+    )
 
 
 def test_lora_adapters_are_identified_by_content(start, tmp_path):
@@ -215,7 +284,9 @@ def test_pages_are_linked_to_the_prefix_that_sglang_has_itself(start, shared):
     assert storage.batch_set_v1(KEYS[2:4], torch.arange(2 * PAGE), info) == [True] * 2
     with connect(shared["endpoint"]) as client:
         records = [client.describe(storage._key(key)) for key in KEYS[:4]]
-        assert [each.spec.parent for each in records[1:]] == [each.spec.group for each in records[:-1]]
+        assert [each.spec.parent for each in records[1:]] == [
+            each.spec.group for each in records[:-1]
+        ]
         assert storage.batch_exists(KEYS[2:], info) == 2
         assert client.describe(storage._key(KEYS[0])).access_count > records[0].access_count
 
@@ -243,15 +314,21 @@ def test_clear_hides_old_pages_and_a_named_version_shares_again(start, tmp_path)
 
 @pytest.mark.parametrize(
     ("name", "policy", "stored", "restorable"),
-    [("mamba", "trailing_pages", KEYS[4:5], [5]), ("swa", "trailing_pages", KEYS[3:5], [5]),
-     ("draft", "all_pages", KEYS[:2], [1, 2])],
-)  # fmt: skip
+    [
+        ("mamba", "trailing_pages", KEYS[4:5], [5]),
+        ("swa", "trailing_pages", KEYS[3:5], [5]),
+        ("draft", "all_pages", KEYS[:2], [1, 2]),
+    ],
+)
 def test_hybrid_models(start, name, policy, stored, restorable):
     import torch
     from sglang.srt.mem_cache.hicache_storage import PoolHitPolicy, PoolName, PoolTransfer
 
     first, second = fill(start()), start()
-    theirs, mine = [mamba_pool() if name == "mamba" else host_pool(torch.bfloat16, "page_first") for _ in range(2)]
+    theirs, mine = [
+        mamba_pool() if name == "mamba" else host_pool(torch.bfloat16, "page_first")
+        for _ in range(2)
+    ]
     for storage, pool in ((first, theirs), (second, mine)):
         storage.register_mem_host_pool_v2(storage.mem_pool_host, PoolName.KV)
         storage.register_mem_host_pool_v2(pool, PoolName(name))
@@ -259,13 +336,21 @@ def test_hybrid_models(start, name, policy, stored, restorable):
     starts = indices[:: theirs.page_size].tolist()
     for index in starts:
         theirs.set_from_flat_data_page(index, theirs.get_dummy_flat_data_page().random_(1, 100))
-    transfers = [PoolTransfer(PoolName(name), indices, keys=stored, hit_policy=PoolHitPolicy(policy))]
+    transfers = [
+        PoolTransfer(PoolName(name), indices, keys=stored, hit_policy=PoolHitPolicy(policy))
+    ]
     assert second.batch_exists_v2(KEYS, transfers).kv_hit_pages == 0
     assert second.batch_get_v2(transfers) == {name: [False] * len(stored)}
-    assert first.batch_set_v2(transfers) == second.batch_get_v2(transfers) == {name: [True] * len(stored)}
+    assert (
+        first.batch_set_v2(transfers)
+        == second.batch_get_v2(transfers)
+        == {name: [True] * len(stored)}
+    )
     found = second.batch_exists_v2(KEYS, transfers)
     assert (found.kv_hit_pages, found.restorable_prefix_pages) == (restorable[-1], restorable)
-    assert all(torch.equal(mine.get_data_page(index), theirs.get_data_page(index)) for index in starts)
+    assert all(
+        torch.equal(mine.get_data_page(index), theirs.get_data_page(index)) for index in starts
+    )
     with pytest.raises(ValueError, match="does not support this model's deepseek_v4_c4 pool"):
         first.register_mem_host_pool_v2(None, PoolName.DEEPSEEK_V4_C4)
 
@@ -273,6 +358,10 @@ def test_hybrid_models(start, name, policy, stored, restorable):
 def test_an_unreachable_cluster_is_a_miss_and_one_warning(start, unreachable, caplog):
     storage = start(endpoint=unreachable, timeout="500ms", interface_v1=0)
     page = storage.mem_pool_host.get_dummy_flat_data_page()
-    assert (storage.batch_exists(KEYS), storage.set(KEYS[0], page), storage.get(KEYS[0], page)) == (0, False, None)
+    assert (storage.batch_exists(KEYS), storage.set(KEYS[0], page), storage.get(KEYS[0], page)) == (
+        0,
+        False,
+        None,
+    )
     assert caplog.text.count("is unreachable; prompts") == 1
     assert "untested" not in caplog.text

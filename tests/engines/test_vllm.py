@@ -17,9 +17,8 @@ from pinfold import CallFailed, Connection, Key, Layout, connect
 from pinfold.backends.tiers.runfiles import parse_link
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from tests.engines.forked import engine, prompt_of
-from tests.running import until
-
-from .outside import SLOW, judged, needs
+from tests.engines.helpers import SLOW, judged, needs
+from tests.support.processes import until
 
 pytestmark = needs("vllm")
 PROMPT, ALL = prompt_of(5, 780), 768
@@ -40,12 +39,17 @@ NOT_OURS = {
     "test_events_require_global_kv_events_flag": "the same",
     "test_fs_tier_cross_tp_round_trip": "compares the names of folders",
 }
-"""Of vLLM's tests of its file tier, those that look at files or private names: 16 of 44 with their parameters."""
+"""Of vLLM's tests of its file tier, those that look at files or private names: 16 of 44 with their
+parameters.
+"""
 
 
 @pytest.fixture(scope="module")
 def expected(model):
-    """vLLM's answer from its own prefix cache. Without any cache, the last bits of the logprobs differ."""
+    """vLLM's answer from its own prefix cache.
+
+    Without any cache, the last bits of the logprobs differ.
+    """
     with engine(model, "", kv_transfer_config=None) as llm:
         llm.ask(PROMPT)
         return llm.ask(PROMPT)
@@ -58,9 +62,17 @@ def life(model, endpoint, **options):
 
 def with_tier(**tier):
     """The `secondary_tiers` configuration."""
-    extra = {"spec_name": "CpuTiering", "spec_module_path": "pinfold.engines.vllm.cpu", "cpu_bytes_to_use": 64 << 20}
+    extra = {
+        "spec_name": "CpuTiering",
+        "spec_module_path": "pinfold.engines.vllm.cpu",
+        "cpu_bytes_to_use": 64 << 20,
+    }
     extra["secondary_tiers"] = [tier]
-    return {"kv_connector": "OffloadingConnector", "kv_role": "kv_both", "kv_connector_extra_config": extra}
+    return {
+        "kv_connector": "OffloadingConnector",
+        "kv_role": "kv_both",
+        "kv_connector_extra_config": extra,
+    }
 
 
 def flip(folder: Path, pattern: str) -> int:
@@ -77,7 +89,7 @@ def flip(folder: Path, pattern: str) -> int:
 
 @SLOW
 def test_vllms_own_tests_of_its_file_tier_judge_ours(cluster: LocalCluster) -> None:
-    told = judged("judge_vllm", THEIR_TESTS, NOT_OURS, cluster.endpoint, SOURCE)
+    told = judged("upstream_vllm", THEIR_TESTS, NOT_OURS, cluster.endpoint, SOURCE)
     assert "28 passed, 16 deselected" in told, told
 
 
@@ -86,10 +98,14 @@ def test_a_handoff_is_exact_and_survives_the_death_of_the_prefill_engine(cluster
         ticket = first.ask(PROMPT, **PREFILL)["params"]
         first.settle()
         answer = second.ask(PROMPT, params=ticket)
-        assert (answer["cached"], answer) == (ALL, first.ask(PROMPT)), "as from vLLM's own prefix cache, bit for bit"
+        assert (answer["cached"], answer) == (ALL, first.ask(PROMPT)), (
+            "as from vLLM's own prefix cache, bit for bit"
+        )
         with connect(cluster.endpoint) as cache:
             specs = [cache.describe(line.group).spec for line in cache.list_groups().groups]
-        assert len({spec.parent for spec in specs} & {spec.group for spec in specs}) == 2, "the three chunks form a chain"
+        assert len({spec.parent for spec in specs} & {spec.group for spec in specs}) == 2, (
+            "the three chunks form a chain"
+        )
         ticket = first.ask(prompt_of(6), **PREFILL)["params"]
         first.kill()
         begun = time.monotonic()
@@ -98,7 +114,9 @@ def test_a_handoff_is_exact_and_survives_the_death_of_the_prefill_engine(cluster
         print(f"computed {time.monotonic() - begun:.2f} s after the prefill engine was killed")
 
 
-def test_a_router_receives_stores_and_removals_and_an_outage_is_logged_once(cluster, model, tmp_path_factory):
+def test_a_router_receives_stores_and_removals_and_an_outage_is_logged_once(
+    cluster, model, tmp_path_factory
+):
     import msgspec
     import zmq
     from vllm.config import KVEventsConfig
@@ -109,8 +127,12 @@ def test_a_router_receives_stores_and_removals_and_an_outage_is_logged_once(clus
     def hashes(kind):
         llm.ask([5], tokens=1)  # an idle engine publishes nothing
         while router.poll(100):
-            events.extend(msgspec.msgpack.decode(router.recv_multipart()[2], type=KVEventBatch).events)
-        ours = [event for event in events if type(event).__name__ == kind and event.medium == "STORAGE"]
+            events.extend(
+                msgspec.msgpack.decode(router.recv_multipart()[2], type=KVEventBatch).events
+            )
+        ours = [
+            event for event in events if type(event).__name__ == kind and event.medium == "STORAGE"
+        ]
         return sorted(each for event in ours for each in event.block_hashes)
 
     config = KVEventsConfig(enable_kv_cache_events=True, publisher="zmq", endpoint=address)
@@ -119,25 +141,40 @@ def test_a_router_receives_stores_and_removals_and_an_outage_is_logged_once(clus
         router.subscribe(b"")
         router.connect(address)
         seeds = count(100)
-        until(lambda: llm.ask(prompt_of(next(seeds), 40)) and router.poll(100), "the router is subscribed")
+        until(
+            lambda: llm.ask(prompt_of(next(seeds), 40)) and router.poll(100),
+            "the router is subscribed",
+        )
         llm.ask(PROMPT)
         until(lambda: len(hashes("BlockStored")) == ALL // 32, "the stores are published")
-        assert [token for event in events if event.medium == "STORAGE" for token in event.token_ids] == PROMPT[:ALL]
+        assert [
+            token for event in events if event.medium == "STORAGE" for token in event.token_ids
+        ] == PROMPT[:ALL]
         with connect(cluster.endpoint) as cache:
             cache.purge("default", str(model))
         until(lambda: hashes("BlockRemoved") == hashes("BlockStored"), "the removals are published")
         cluster.kill("directory")
         assert llm.check(prompt_of(6)) == 0
         cluster.restart("directory")
-        until(lambda: llm.ask(prompt_of(next(seeds))) and "reachable again" in llm.log(), "the recovery is logged")
+        until(
+            lambda: llm.ask(prompt_of(next(seeds))) and "reachable again" in llm.log(),
+            "the recovery is logged",
+        )
         assert llm.log().count("is unreachable; prompts") == llm.log().count("reachable again") == 1
 
 
 @SLOW
 def test_the_secondary_tier_configuration_shares_bit_for_bit(cluster, model, expected):
-    config = with_tier(type="PinfoldTier", module_path="pinfold.engines.vllm", endpoint=cluster.endpoint)
+    config = with_tier(
+        type="PinfoldTier", module_path="pinfold.engines.vllm", endpoint=cluster.endpoint
+    )
     first, second = [life(model, "", kv_transfer_config=config) for _ in range(2)]
-    assert (first["cached"], first["tokens"], second["cached"], second) == (0, expected["tokens"], ALL, expected)
+    assert (first["cached"], first["tokens"], second["cached"], second) == (
+        0,
+        expected["tokens"],
+        ALL,
+        expected,
+    )
 
 
 @SLOW
@@ -165,7 +202,9 @@ def test_a_full_cluster_evicts_under_the_engine_and_costs_no_token(
     tmp_path: Path, model: Path, expected: dict[str, Any]
 ) -> None:
     small = {"node.dram": "4MiB", "node.ssd": "0B", "node.group": "512KiB"}
-    with LocalCluster(ClusterOptions(("n1", "n2"), tmp_path / "cluster", small, stores=())) as cluster:
+    with LocalCluster(
+        ClusterOptions(("n1", "n2"), tmp_path / "cluster", small, stores=())
+    ) as cluster:
         life(model, cluster.endpoint)
         with connect(cluster.endpoint) as cache, pushing(cache):
             pressed = life(model, cluster.endpoint)
@@ -207,14 +246,18 @@ def test_a_drained_node_and_a_killed_engine_cost_the_third_engine_nothing(
         assert third["cached"] == ALL
         assert third == expected
         assert cache.await_drained("n1", timeout_ms=60_000).outcome == "drained"
-        until(lambda: not cache.status().holds, "what the killed engine has held is free", wait_s=60)
+        until(
+            lambda: not cache.status().holds, "what the killed engine has held is free", wait_s=60
+        )
 
 
 @SLOW
 def test_flipped_bytes_on_disk_are_computed_again_where_files_alone_are_believed(
     tmp_path: Path, model: Path, expected: dict[str, Any]
 ) -> None:
-    options = ClusterOptions(("n1",), tmp_path / "cluster", {"node.dram": "64MiB", "node.ssd": "1GiB"}, stores=())
+    options = ClusterOptions(
+        ("n1",), tmp_path / "cluster", {"node.dram": "64MiB", "node.ssd": "1GiB"}, stores=()
+    )
     with LocalCluster(options) as cluster:
         life(model, cluster.endpoint)
     assert flip(tmp_path / "cluster", "*.blocks")

@@ -1,15 +1,21 @@
-"""`PinfoldConnector` never stores incomplete chunks. `test_newest.py` repeats the fast tests on the newest vLLM."""
+"""`PinfoldConnector` never stores incomplete chunks.
+
+`test_newest.py` repeats the fast tests on the newest vLLM.
+"""
 
 from types import SimpleNamespace
 
 import pytest
 
 from tests.engines.forked import engine, prompt_of
-
-from .outside import SLOW, make_model, needs
+from tests.engines.helpers import SLOW, make_model, needs
 
 pytestmark = needs("vllm")
-PIPELINE = {"pipeline_parallel_size": 2, "distributed_executor_backend": "mp", "environment": {"TORCHDYNAMO_DISABLE": "1"}}
+PIPELINE = {
+    "pipeline_parallel_size": 2,
+    "distributed_executor_backend": "mp",
+    "environment": {"TORCHDYNAMO_DISABLE": "1"},
+}
 
 
 @pytest.mark.parametrize(
@@ -17,7 +23,10 @@ PIPELINE = {"pipeline_parallel_size": 2, "distributed_executor_backend": "mp", "
     [
         ([("a", 0, 64), ("b", 0, 64)], "run on 2 hosts, .*: a, b; run each engine on one host"),
         ([("a", 0, 64), ("a", 0, 64), ("a", 1, 64), ("b", 1, 64)], "run on 2 hosts"),
-        ([("a", 0, 64), ("a", 0, 64), ("a", 1, 32), ("a", 1, 32)], r"pipeline .* \(stage 0: 64, stage 1: 32\); choose"),
+        (
+            [("a", 0, 64), ("a", 0, 64), ("a", 1, 32), ("a", 1, 32)],
+            r"pipeline .* \(stage 0: 64, stage 1: 32\); choose",
+        ),
         ([("a", 0, 64), ("a", 1, 64), ("a", 2, 96)], "pipeline .* stage 2: 96"),
     ],
 )
@@ -41,7 +50,9 @@ def kv_group(kind):
     from vllm.v1.core import single_type_kv_cache_manager as managers
 
     if hasattr(interface, "KVCacheGroup"):
-        return interface.KVCacheGroup({}, SimpleNamespace(manager_cls=getattr(managers, f"{kind}Manager")), 32)
+        return interface.KVCacheGroup(
+            {}, SimpleNamespace(manager_cls=getattr(managers, f"{kind}Manager")), 32
+        )
     attention = {"num_kv_heads": 2, "head_size": 64, "dtype": torch.float32}
     fields = {
         "FullAttention": attention,
@@ -57,25 +68,37 @@ def kv_group(kind):
 
 
 def chunk_options(kinds, options, blocks_per_chunk):
-    """The chunk size that the connector passes to vLLM. `blocks_per_chunk` is what vLLM derives from the user's `options`."""
+    """The chunk size that the connector passes to vLLM.
+
+    `blocks_per_chunk` is what vLLM derives from the user's `options`.
+    """
     from pinfold.engines.vllm.connector import _set_sizes
 
     extra = dict(options)
     config = SimpleNamespace(
-        kv_transfer_config=SimpleNamespace(kv_connector_extra_config=extra), model_config=SimpleNamespace(max_model_len=1_024)
+        kv_transfer_config=SimpleNamespace(kv_connector_extra_config=extra),
+        model_config=SimpleNamespace(max_model_len=1_024),
     )
     offloading = SimpleNamespace(
-        groups=[SimpleNamespace(group_id=number, tokens_per_block=32) for number in range(len(kinds))],
+        groups=[
+            SimpleNamespace(group_id=number, tokens_per_block=32) for number in range(len(kinds))
+        ],
         cache=SimpleNamespace(blocks_per_chunk=blocks_per_chunk),
         parallel=SimpleNamespace(world_size=1),
         worker_kv_bytes_per_block=1 << 16,
     )
-    _set_sizes(config, offloading, SimpleNamespace(kv_cache_groups=[kv_group(kind) for kind in kinds]))
+    _set_sizes(
+        config, offloading, SimpleNamespace(kv_cache_groups=[kv_group(kind) for kind in kinds])
+    )
     del extra["cpu_bytes_to_use"]
     return extra
 
 
-@pytest.mark.parametrize(("options", "blocks"), [({}, 1), ({"blocks_per_chunk": 4}, 4), ({"block_size": 128}, 4)], ids=str)
+@pytest.mark.parametrize(
+    ("options", "blocks"),
+    [({}, 1), ({"blocks_per_chunk": 4}, 4), ({"block_size": 128}, 4)],
+    ids=str,
+)
 def test_only_full_attention_has_chunks_of_several_blocks(options, blocks):
     assert chunk_options(["FullAttention"], options, blocks) == (options or {"blocks_per_chunk": 8})
     for kind in ("SlidingWindow", "ChunkedLocalAttention", "RSWA", "Mamba"):
@@ -96,7 +119,9 @@ def test_engines_with_equal_pipeline_stages_share(shared, tmp_path, family, laye
 @SLOW
 def test_an_engine_with_unequal_pipeline_stages_does_not_start(shared, tmp_path):
     model = make_model(tmp_path / "model", num_hidden_layers=3)
-    refusal = pytest.raises(AssertionError, match="pinfold: the pipeline stages have unequal KV bytes per block")
+    refusal = pytest.raises(
+        AssertionError, match="pinfold: the pipeline stages have unequal KV bytes per block"
+    )
     with refusal, engine(model, shared["endpoint"], **PIPELINE):
         pass
 
@@ -108,7 +133,9 @@ def test_a_window_that_only_the_device_holds_is_stored_completely(shared, tmp_pa
     extra = {"tenant": shared["tenant"]} | options
     with engine(model, shared["endpoint"], extra) as first:
         first.ask(prompt, params={"max_offload_tokens": 0})
-        assert first.ask(prompt)["cached"] == 288, "the device's hit lacks the blocks before the window"
+        assert first.ask(prompt)["cached"] == 288, (
+            "the device's hit lacks the blocks before the window"
+        )
         assert ("using chunks of 1 block instead of 8" in first.log()) == bool(options)
     with engine(model, shared["endpoint"], extra) as second:
         assert second.check(prompt) == 288

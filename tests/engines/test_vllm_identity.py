@@ -8,19 +8,27 @@ import pytest
 from pinfold import connect
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from tests.engines.forked import engine, prompt_of
-from tests.running import until
-
-from .outside import SLOW, make_lora, make_model, needs
+from tests.engines.helpers import SLOW, make_lora, make_model, needs
+from tests.support.processes import until
 
 pytestmark = needs("vllm")
 PROMPT, ALL = prompt_of(5), 512
-YARN = {"rope_type": "yarn", "factor": 4.0, "original_max_position_embeddings": 4096, "rope_theta": 10000.0}
+YARN = {
+    "rope_type": "yarn",
+    "factor": 4.0,
+    "original_max_position_embeddings": 4096,
+    "rope_theta": 10000.0,
+}
 HALF = {"dtype": "bfloat16"}
 LORA = {"lora": ("a", 1)}
 GEMMA = {"family": "Gemma2"}
 MLA = {"family": "DeepseekV2", "compilation_config": {"custom_ops": ["none"]}}
-"""With its custom CPU kernels, vLLM disagrees with transformers on this model even without a cache."""
-FP8 = pytest.mark.skipif("avx512" not in Path("/proc/cpuinfo").read_text(), reason="vLLM's fp8 KV cache needs AVX-512")
+"""With its custom CPU kernels, vLLM disagrees with transformers on this model even without a
+cache.
+"""
+FP8 = pytest.mark.skipif(
+    "avx512" not in Path("/proc/cpuinfo").read_text(), reason="vLLM's fp8 KV cache needs AVX-512"
+)
 
 
 def row(name, first, change, cached, *marks):
@@ -29,10 +37,21 @@ def row(name, first, change, cached, *marks):
 
 
 TABLE = [
-    row("same weights, other path and alias", {}, {"path": "elsewhere", "served_model_name": "alias"}, ALL),
+    row(
+        "same weights, other path and alias",
+        {},
+        {"path": "elsewhere", "served_model_name": "alias"},
+        ALL,
+    ),
     row("trailing slash", {}, {"path": "model/"}, ALL, SLOW),
     row("other weights, same path", {}, {"weights": 8}, 0),
-    row("other weights, revision and alias", {}, {"weights": 8, "revision": "v2", "served_model_name": "v2"}, 0, SLOW),
+    row(
+        "other weights, revision and alias",
+        {},
+        {"weights": 8, "revision": "v2", "served_model_name": "v2"},
+        0,
+        SLOW,
+    ),
     row("YaRN", {}, {"hf_overrides": {"rope_parameters": YARN}}, 0),
     row("dummy weights", {}, {"load_format": "dummy"}, 0),
     row("reload and reset", {}, {"reload": 8}, 0),
@@ -42,7 +61,14 @@ TABLE = [
     row("other LoRA, same name and path", LORA, {"lora": ("a", 2)}, 0),
     row("other LoRA, same name", LORA, {"lora": ("b", 2)}, 0, SLOW),
     row("float16 and bfloat16", HALF, {"dtype": "float16"}, 0, SLOW),
-    row("the two fp8", {"kv_cache_dtype": "fp8_e4m3", **HALF}, {"kv_cache_dtype": "fp8_e5m2"}, 0, SLOW, FP8),
+    row(
+        "the two fp8",
+        {"kv_cache_dtype": "fp8_e4m3", **HALF},
+        {"kv_cache_dtype": "fp8_e5m2"},
+        0,
+        SLOW,
+        FP8,
+    ),
     row("cache salt", {}, {"salt": "salt"}, 0, SLOW),
     row("PYTHONHASHSEED", {}, {"environment": {"PYTHONHASHSEED": "4711"}}, 0, SLOW),
     row("sliding window", GEMMA, {}, 576),  # chunks of one block
@@ -52,18 +78,42 @@ TABLE = [
 
 @pytest.fixture(scope="module")
 def run(tmp_path_factory):
-    """Runs the two engines of a row. Rows with equal first engines share that engine's run and tenant."""
+    """Runs the two engines of a row.
+
+    Rows with equal first engines share that engine's run and tenant.
+    """
     folder, tenants = tmp_path_factory.mktemp("identity"), {}
 
-    def one(tenant, *, path="model", family="Llama", weights=7, lora=None, salt=None, reload=None, **options):
+    def one(
+        tenant,
+        *,
+        path="model",
+        family="Llama",
+        weights=7,
+        lora=None,
+        salt=None,
+        reload=None,
+        **options,
+    ):
         shutil.rmtree(folder / path, ignore_errors=True)
         make_model(folder / path, weights, family)
         adapter = lora and make_lora(folder / lora[0], lora[1])
-        with engine(f"{folder}/{path}", cluster.endpoint, {"tenant": tenant}, enable_lora=bool(lora), **options) as llm:
-            assert llm.log().count("pinfold: identity parts:") == llm.log().count('"PYTHONHASHSEED"') == 1
+        with engine(
+            f"{folder}/{path}",
+            cluster.endpoint,
+            {"tenant": tenant},
+            enable_lora=bool(lora),
+            **options,
+        ) as llm:
+            assert (
+                llm.log().count("pinfold: identity parts:")
+                == llm.log().count('"PYTHONHASHSEED"')
+                == 1
+            )
             if reload:
                 assert llm.update(make_model(folder / "trained", reload))
-            params = {"max_offload_tokens": 0} if tenant in tenants.values() else None  # second engines store nothing
+            # Second engines store nothing.
+            params = {"max_offload_tokens": 0} if tenant in tenants.values() else None
             return llm.check(PROMPT, lora=adapter, salt=salt, params=params)
 
     def both(first, change):
@@ -74,7 +124,10 @@ def run(tmp_path_factory):
         assert len(cache.list_groups(tenant=tenant, model=str(folder / "model")).groups) >= 2
         return one(tenant, **first | change)
 
-    with LocalCluster(ClusterOptions(("n1", "n2"), folder / "cluster")) as cluster, connect(cluster.endpoint) as cache:
+    with (
+        LocalCluster(ClusterOptions(("n1", "n2"), folder / "cluster")) as cluster,
+        connect(cluster.endpoint) as cache,
+    ):
         yield both
 
 
@@ -87,11 +140,18 @@ def test_the_documented_training_loop(cluster, model, tmp_path):
     file, trained = tmp_path / "revision", make_model(tmp_path / "trained", 8)
     extra = {"model": "policy", "revision_file": str(file)}
     file.write_text("step-1\n")
-    with engine(model, cluster.endpoint, extra) as one, engine(model, cluster.endpoint, extra) as other:
+    with (
+        engine(model, cluster.endpoint, extra) as one,
+        engine(model, cluster.endpoint, extra) as other,
+    ):
         assert (one.check(PROMPT), other.check(PROMPT)) == (0, ALL)
         file.write_text("step-2\n")
         assert one.update(trained)
-        assert (other.check(prompt_of(6)), one.check(prompt_of(6)), one.check(PROMPT)) == (0, 0, 0), "other has the old weights"
+        assert (other.check(prompt_of(6)), one.check(prompt_of(6)), one.check(PROMPT)) == (
+            0,
+            0,
+            0,
+        ), "other has the old weights"
         other.begin(prompt_of(7))
         assert not other.update(trained), "a running request keeps the old KV in the engine"
         other.settle()
@@ -100,7 +160,9 @@ def test_the_documented_training_loop(cluster, model, tmp_path):
         with connect(cluster.endpoint) as cache:
             assert cache.list_groups(model="policy", revision="step-1").groups
             cache.purge("default", "policy", revision="step-1")
-            until(lambda: not cache.list_groups(revision="step-1").groups, "the old version is purged")
+            until(
+                lambda: not cache.list_groups(revision="step-1").groups, "the old version is purged"
+            )
         assert other.check(PROMPT) == ALL
         assert other.update(model)
         assert other.check(PROMPT) == 0, "these weights have no name"
@@ -108,7 +170,10 @@ def test_the_documented_training_loop(cluster, model, tmp_path):
 
 def test_an_adapter_replaced_under_a_running_engine_is_not_cached(cluster, model, tmp_path):
     adapter = make_lora(tmp_path / "adapter", 1)
-    with engine(model, cluster.endpoint, enable_lora=True) as llm, connect(cluster.endpoint) as cache:
+    with (
+        engine(model, cluster.endpoint, enable_lora=True) as llm,
+        connect(cluster.endpoint) as cache,
+    ):
         llm.ask(PROMPT, adapter)
         make_lora(adapter, 2)
         assert llm.check(prompt_of(6), lora=adapter) == 0

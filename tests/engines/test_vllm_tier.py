@@ -1,4 +1,7 @@
-"""`PinfoldTier` under vLLM's real tiering manager, without a model. `test_newest.py` repeats this on the newest vLLM."""
+"""`PinfoldTier` under vLLM's real tiering manager, without a model.
+
+`test_newest.py` repeats this on the newest vLLM.
+"""
 
 import os
 import time
@@ -8,9 +11,8 @@ from dataclasses import fields
 import pytest
 
 from pinfold import connect
-from tests.running import until
-
-from .outside import needs
+from tests.engines.helpers import needs
+from tests.support.processes import until
 
 pytestmark = needs("vllm")
 KEYS = [bytes([number]) * 32 + bytes(4) for number in range(4)]
@@ -19,28 +21,53 @@ KEYS = [bytes([number]) * 32 + bytes(4) for number in range(4)]
 class Manager:
     """Drives the manager as vLLM's scheduler does."""
 
-    def __init__(self, options, *, name="m", dtype="float16", workers=1, layout="LBHNC", per_chunk=1, size=1 << 16, local=True):
+    def __init__(
+        self,
+        options,
+        *,
+        name="m",
+        dtype="float16",
+        workers=1,
+        layout="LBHNC",
+        per_chunk=1,
+        size=1 << 16,
+        local=True,
+    ):
         from vllm.v1.kv_offload import base, config
         from vllm.v1.kv_offload.cpu.shared_offload_region import SharedOffloadRegion
         from vllm.v1.kv_offload.tiering.spec import TieringOffloadingSpec
 
-        parallel = {each.name: int("size" in each.name) for each in fields(config.OffloadingParallelConfig)}
+        parallel = {
+            each.name: int("size" in each.name) for each in fields(config.OffloadingParallelConfig)
+        }
         parallel |= {name: workers for name in parallel if name.endswith(("world_size", "tp_size"))}
         tier = {"type": "PinfoldTier", "module_path": "pinfold.engines.vllm"} | options
-        spec = TieringOffloadingSpec(config.OffloadingConfig(
-            groups=(config.OffloadingGroupConfig(16, ("l0", "l1"), 0),), worker_kv_bytes_per_block=size // workers // per_chunk,
-            enable_kv_cache_events=True, extra_config={"cpu_bytes_to_use": 4 * size, "secondary_tiers": [tier]},
-            engine_id=os.urandom(8).hex(), model=config.OffloadingModelConfig(name, dtype), kv_cache_layout=layout,
-            cache=config.OffloadingCacheConfig(16, per_chunk),
-            parallel=config.OffloadingParallelConfig(**parallel | {"is_parallelism_agnostic": True}),
-        ))  # fmt: skip
+        spec = TieringOffloadingSpec(
+            config.OffloadingConfig(
+                groups=(config.OffloadingGroupConfig(16, ("l0", "l1"), 0),),
+                worker_kv_bytes_per_block=size // workers // per_chunk,
+                enable_kv_cache_events=True,
+                extra_config={"cpu_bytes_to_use": 4 * size, "secondary_tiers": [tier]},
+                engine_id=os.urandom(8).hex(),
+                model=config.OffloadingModelConfig(name, dtype),
+                kv_cache_layout=layout,
+                cache=config.OffloadingCacheConfig(16, per_chunk),
+                parallel=config.OffloadingParallelConfig(
+                    **parallel | {"is_parallelism_agnostic": True}
+                ),
+            )
+        )
         with ExitStack() as stack:
             if local:  # a worker on this host creates the pool before the scheduler starts
-                worker = SharedOffloadRegion(spec.config.engine_id, spec.num_chunks, 0, size, spec.cpu_page_size_per_worker)
+                worker = SharedOffloadRegion(
+                    spec.config.engine_id, spec.num_chunks, 0, size, spec.cpu_page_size_per_worker
+                )
                 stack.callback(worker.cleanup)
             self.manager = spec.get_manager()
         self.base, self.size, [self.tier] = base, size, self.manager.secondary_tiers
-        self.trigger = {"trigger": base.StoreTrigger.ON_COMPUTE} if hasattr(base, "StoreTrigger") else {}
+        self.trigger = (
+            {"trigger": base.StoreTrigger.ON_COMPUTE} if hasattr(base, "StoreTrigger") else {}
+        )
 
     def request(self):
         request = self.base.ReqContext(req_id=os.urandom(4).hex())
@@ -50,7 +77,9 @@ class Manager:
         return request
 
     def step(self):
-        self.manager.on_schedule_end(self.base.ScheduleEndContext(new_req_ids=[], preempted_req_ids=()))
+        self.manager.on_schedule_end(
+            self.base.ScheduleEndContext(new_req_ids=[], preempted_req_ids=())
+        )
         return not self.manager.has_pending_work()
 
     def store(self, keys=KEYS, wait=True):
@@ -72,14 +101,23 @@ class Manager:
         """The content of the chunks that are found."""
         request = request or self.request()
         until(lambda: set(self.lookup(request)) <= {"HIT", "MISS"}, "the lookups are resolved")
-        hits = [key for key, result in zip(KEYS, self.lookup(request), strict=True) if result == "HIT"]
-        content = [bytes(self.tier._row(int(row))) for row in self.manager.prepare_load(hits, request).chunk_ids]
+        hits = [
+            key for key, result in zip(KEYS, self.lookup(request), strict=True) if result == "HIT"
+        ]
+        content = [
+            bytes(self.tier._row(int(row)))
+            for row in self.manager.prepare_load(hits, request).chunk_ids
+        ]
         self.manager.complete_load(hits, request)
         self.manager.on_request_finished(request)
         return content
 
     def events(self):
-        return [(event.removed, event.keys) for event in self.manager.take_events() if event.medium.name == "STORAGE"]
+        return [
+            (event.removed, event.keys)
+            for event in self.manager.take_events()
+            if event.medium.name == "STORAGE"
+        ]
 
 
 @pytest.fixture
@@ -108,7 +146,13 @@ def test_a_chunk_above_64_mib(engine):
 
 @pytest.mark.parametrize(
     "change",
-    [{"name": "n"}, {"dtype": "bfloat16"}, {"layout": "LBNHC"}, {"size": 1 << 17}, {"options": {"revision": "2"}}],
+    [
+        {"name": "n"},
+        {"dtype": "bfloat16"},
+        {"layout": "LBNHC"},
+        {"size": 1 << 17},
+        {"options": {"revision": "2"}},
+    ],
     ids=str,
 )
 def test_different_engines_share_nothing(engine, change):
@@ -119,7 +163,10 @@ def test_different_engines_share_nothing(engine, change):
 @pytest.mark.parametrize(
     ("change", "message"),
     [
-        ({"workers": 2}, "2 workers share one host and have equal pipeline stages; use PinfoldConnector"),
+        (
+            {"workers": 2},
+            "2 workers share one host and have equal pipeline stages; use PinfoldConnector",
+        ),
         ({"per_chunk": 2}, "chunks of 2 blocks are completely filled; remove blocks_per_chunk"),
         ({"local": False}, "no worker has created the staging pool .* on the scheduler's host"),
     ],
@@ -164,7 +211,12 @@ def test_an_evicted_chunk_is_announced_fails_to_load_and_is_stored_again(engine,
     first, second = engine({"enable_kv_events": True}), engine({"keep": "0B"})
     content, request = first.store(), second.request()
     assert first.events() == [(False, KEYS)]
-    until(lambda: second.step() and {second.tier.lookup(key, request).name for key in KEYS} == {"HIT"}, "all are found")
+    until(
+        lambda: (
+            second.step() and {second.tier.lookup(key, request).name for key in KEYS} == {"HIT"}
+        ),
+        "all are found",
+    )
     with connect(shared["endpoint"]) as cache:
         cache.evict_cache(first.tier._key(KEYS[3]))
         cache.await_gone(first.tier._key(KEYS[3]))
@@ -194,36 +246,55 @@ def test_the_scheduler_does_not_block_on_an_unreachable_cluster(engine, unreacha
     assert alone.load() == content
 
 
-def test_the_connector_builds_its_identity_from_a_real_configuration(model, shared, tmp_path, monkeypatch):
+def test_the_connector_builds_its_identity_from_a_real_configuration(
+    model, shared, tmp_path, monkeypatch
+):
     import vllm.model_executor.model_loader  # noqa: F401  must see the true value of HAS_TRITON
     from vllm.config import KVTransferConfig
     from vllm.engine.arg_utils import EngineArgs
 
     from pinfold.engines.vllm import PinfoldConnector
     from pinfold.engines.vllm.model import engine_identity
+    from tests.engines.helpers import make_model, transfer_config
 
-    from .outside import make_model, transfer_config
-
-    monkeypatch.setattr("vllm.triton_utils.HAS_TRITON", True)  # vLLM 0.35 insists on it; no kernel runs here
+    # vLLM 0.35 insists on it; no kernel runs here.
+    monkeypatch.setattr("vllm.triton_utils.HAS_TRITON", True)
 
     def config(endpoint=shared["endpoint"], extra=None, **options):
         transfer = KVTransferConfig(**transfer_config(endpoint, **extra or {}))
-        return EngineArgs(str(model), skip_tokenizer_init=True, kv_transfer_config=transfer, **options).create_engine_config()
+        return EngineArgs(
+            str(model), skip_tokenizer_init=True, kv_transfer_config=transfer, **options
+        ).create_engine_config()
 
     def name(**options):
         return engine_identity(config(**options), {}, model="", revision="", revision_file="").name
 
     def drafted(seed):
         draft = str(make_model(tmp_path / "draft", seed))
-        return name(speculative_config={"method": "draft_model", "model": draft, "num_speculative_tokens": 2})
+        return name(
+            speculative_config={
+                "method": "draft_model",
+                "model": draft,
+                "num_speculative_tokens": 2,
+            }
+        )
 
-    names = [name(), drafted(1), drafted(2), name(load_format="safetensors"), name(quantization="fp8")]
+    names = [
+        name(),
+        drafted(1),
+        drafted(2),
+        name(load_format="safetensors"),
+        name(quantization="fp8"),
+    ]
     names += [name(kv_cache_dtype=dtype) for dtype in ("fp8_e4m3", "fp8_e5m2")]
     with monkeypatch.context() as partitioned:
         partitioned.setenv("VLLM_PP_LAYER_PARTITION", "2")
         names.append(name())
     assert len(set(names)) == len(names)
     assert [name(max_model_len=512), drafted(1)] == names[:2]
-    for bad, message in ((config(""), "needs an endpoint"), (config(extra={"revison": "1"}), "did you mean 'revision'")):
+    for bad, message in (
+        (config(""), "needs an endpoint"),
+        (config(extra={"revison": "1"}), "did you mean 'revision'"),
+    ):
         with pytest.raises(ValueError, match=message):
             PinfoldConnector(bad, None, None)

@@ -1,4 +1,6 @@
-"""The loop of a client library, turned by hand on a clock of its own: what callers and peers do between two steps."""
+"""The loop of a client library, turned by hand on a clock of its own: what callers and peers do
+between two steps.
+"""
 
 from __future__ import annotations
 
@@ -16,15 +18,18 @@ from pinfold.core.events import PeerUnreachable
 from pinfold.core.ids import HoldId, Peer, SessionId
 from pinfold.loops.client import CallFailed, ClientLoop, ConnectionEnded
 from pinfold.transport.base import Problem
-from tests.client_cluster import FakeCluster
-from tests.client_world import DIRECTORY, config_of, put_of
+from tests.support.client_harness import DIRECTORY, config_of, put_of
+from tests.support.fake_cluster import FakeCluster
 
 PUT = put_of("p")
 GROUP = PUT.spec.group
 
 
 class World:
-    """A loop, its wire and its clock, before a small cluster that has one group. A poll waits only in the clock."""
+    """A loop, its wire and its clock, before a small cluster that has one group.
+
+    A poll waits only in the clock.
+    """
 
     def __init__(self, **config: Any) -> None:
         self.now = 1_000
@@ -76,7 +81,9 @@ class World:
 def test_an_answer_that_comes_just_as_its_caller_gives_up_is_given_back() -> None:
     world = World()
     future = world.loop.submit(Do(c.Pin(GROUP)))
-    world.on_answer = lambda answer: future.cancel() if isinstance(getattr(answer, "answer", None), a.Pinned) else None
+    world.on_answer = lambda answer: (
+        future.cancel() if isinstance(getattr(answer, "answer", None), a.Pinned) else None
+    )
     while not future.cancelled():
         world.loop.turn()
     assert len(world.cluster.holds) == 1
@@ -85,7 +92,9 @@ def test_an_answer_that_comes_just_as_its_caller_gives_up_is_given_back() -> Non
     assert not world.cluster.holds
 
 
-def test_a_new_client_hears_at_once_that_its_directory_is_of_another_version_and_an_old_one_waits() -> None:
+def test_a_new_client_hears_at_once_that_its_directory_is_of_another_version_and_an_old_one_waits() -> (
+    None
+):
     world = World()
     world.silent = True
     world.problems = [Problem(DIRECTORY, "WrongVersion", "they need the same pinfold")]
@@ -125,7 +134,9 @@ def test_a_caller_that_gives_up_ends_its_call() -> None:
 
 @pytest.mark.parametrize("closing", [False, True])
 @pytest.mark.parametrize("body", [c.Pin(GROUP), c.Batch((c.Pin(GROUP), c.Ref(GROUP)))])
-def test_what_an_unwanted_answer_has_brought_is_given_back_also_on_the_way_out(body: Any, closing: bool) -> None:
+def test_what_an_unwanted_answer_has_brought_is_given_back_also_on_the_way_out(
+    body: Any, closing: bool
+) -> None:
     world = World()
     future = world.loop.submit(Do(body))
     world.finish(future)
@@ -200,14 +211,18 @@ def test_a_loop_that_is_to_end_takes_no_calls() -> None:
 def test_calls_that_wait_are_bounded_and_what_gives_back_has_room() -> None:
     world = World(calls_max=2)
     futures = [world.loop.submit(Do(c.Ref(GROUP))) for _ in range(3)]
-    back = [world.loop.submit(op) for op in (Do(c.Unpin(HoldId(SessionId(1), 99, 0))), CloseSessionOp())]
+    back = [
+        world.loop.submit(op) for op in (Do(c.Unpin(HoldId(SessionId(1), 99, 0))), CloseSessionOp())
+    ]
     with pytest.raises(CallFailed, match="Overloaded") as caught:
         futures[2].result(0)
     assert (caught.value.definite, caught.value.refusal.check) == (True, "calls_max")
     assert not any(future.done() for future in (*futures[:2], *back))
 
 
-def test_a_loop_ends_when_what_it_took_is_given_back_though_the_directory_is_away_for_a_while() -> None:
+def test_a_loop_ends_when_what_it_took_is_given_back_though_the_directory_is_away_for_a_while() -> (
+    None
+):
     world = World(breaker=BreakerLimits(failures=1, pause_ms=3_000))
 
     def directory_leaves(answer: Any) -> None:

@@ -1,4 +1,6 @@
-"""The loop of a directory, turned by hand on a clock of its own: what happens when nothing arrives, and when terms end."""
+"""The loop of a directory, turned by hand on a clock of its own: what happens when nothing arrives,
+and when terms end.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,18 @@ from pinfold.core import commands, reports
 from pinfold.core.directory.state import RECORD_TYPES, Hold
 from pinfold.core.driver import Driver
 from pinfold.core.effects import HOLDS, Ready
-from pinfold.core.ids import NO_COPY, GroupId, HoldId, HoldKind, Key, Layout, NodeName, Peer, SessionId, group_id
+from pinfold.core.ids import (
+    NO_COPY,
+    GroupId,
+    HoldId,
+    HoldKind,
+    Key,
+    Layout,
+    NodeName,
+    Peer,
+    SessionId,
+    group_id,
+)
 from pinfold.loops.directory import RESTART_PAUSE_MS, DirectoryLoop, Identity
 from pinfold.loops.logs import make_log
 from pinfold.settings.sources import load
@@ -21,7 +34,12 @@ from pinfold.transport.base import Counters, Problem
 A, NODE = Peer("client/a"), Peer("tcp://127.0.0.1:9")
 OPENING = A, commands.OpenSession(A, "t")
 KEY = Key("t", "m", "1", Layout(), "hello", 1)
-CREATE = A, commands.Command(A, SessionId(1), 1, 1, commands.Create(commands.Spec(group_id(KEY), KEY, (4,))))
+CREATE = (
+    A,
+    commands.Command(
+        A, SessionId(1), 1, 1, commands.Create(commands.Spec(group_id(KEY), KEY, (4,)))
+    ),
+)
 
 
 class World:
@@ -37,9 +55,13 @@ class World:
         self.problems: list[Problem] = []
         self.counters = Counters()
         self.store = MemoryStore(RECORD_TYPES, store_id="s")
-        config = load({f"directory.{name}": value for name, value in settings.items()}).settings.directory_config()
+        config = load(
+            {f"directory.{name}": value for name, value in settings.items()}
+        ).settings.directory_config()
         log, host = make_log("directory", level="error"), self
-        self.loop = DirectoryLoop(config, host, self, self.open_again, log, identity=Identity(cluster="c1"))  # type: ignore[arg-type]
+        self.loop = DirectoryLoop(
+            config, host, self, self.open_again, log, identity=Identity(cluster="c1")
+        )  # type: ignore[arg-type]
         self.loop.begin(self.store)
 
     def open_again(self) -> MemoryStore:
@@ -90,7 +112,9 @@ def test_a_lease_ends_in_time_though_nothing_arrives() -> None:
     assert instants[0] == begun + 2_700
 
 
-def test_a_turn_steps_for_a_bounded_time_however_much_each_input_takes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_turn_steps_for_a_bounded_time_however_much_each_input_takes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     world = World()
     step = world.loop.machine.step
 
@@ -132,7 +156,10 @@ def test_a_commit_of_unknown_end_on_the_way_back_from_a_full_disk_ends_that_term
     world.turn()
     world.turn(OPENING)
     counted = dict(world.status().counters)
-    assert [counted[f"process.{name}"] for name in ("commits_not_done", "terms_ended", "problem_BadBytes")] == [1, 1, 1]
+    assert [
+        counted[f"process.{name}"]
+        for name in ("commits_not_done", "terms_ended", "problem_BadBytes")
+    ] == [1, 1, 1]
 
 
 def test_a_hold_that_was_not_committed_is_not_told_of() -> None:
@@ -146,7 +173,9 @@ def test_a_hold_that_was_not_committed_is_not_told_of() -> None:
     assert (world.status().holders, world.loop.begun) == ((), False)
 
 
-def test_a_directory_that_could_not_write_its_new_term_takes_no_change_after_it_has_answered_a_query() -> None:
+def test_a_directory_that_could_not_write_its_new_term_takes_no_change_after_it_has_answered_a_query() -> (
+    None
+):
     """The simulator found it: a new group had been the try whether there is room."""
     world = World()
     world.turn(OPENING)

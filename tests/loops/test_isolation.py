@@ -1,13 +1,14 @@
-"""Tenant isolation on the real loops in simulated time, with shipped defaults. A node moves 1 MiB per millisecond."""
+"""Tenant isolation on the real loops in simulated time, with shipped defaults.
+
+A node moves 1 MiB per millisecond.
+"""
 
 from collections import Counter
 from itertools import count
 
 import pytest
 
-from pinfold.backends.tiers.bytework import InlineByteWork
-from pinfold.chaos.simulator import world as simulator
-from pinfold.chaos.simulator.shape import DIRECTORY, Shape
+from pinfold.backends.tiers.executor import InlineByteWork
 from pinfold.core import commands as c
 from pinfold.core.client.calls import Ask, Do, Done, GetGroup, PutGroup
 from pinfold.core.driver import Driver
@@ -15,6 +16,8 @@ from pinfold.core.effects import LoadBlocks, StoreBlocks
 from pinfold.core.ids import Key, Layout, Tier, group_id
 from pinfold.core.node.state import NodeConfig, TierRoom
 from pinfold.transport.inproc import Faults
+from pinfold.verify.simulator import world as simulator
+from pinfold.verify.simulator.config import DIRECTORY, Shape
 
 MIB = 2**20
 
@@ -36,13 +39,19 @@ class Copying(InlineByteWork):
 @pytest.fixture(autouse=True)
 def _real_sizes(monkeypatch):
     tiers = (TierRoom(Tier.DRAM, 2**18),)
-    monkeypatch.setattr(simulator, "node_config", lambda _, *own: NodeConfig(*own, (DIRECTORY,), tiers, group_slots=2**13))
+    monkeypatch.setattr(
+        simulator,
+        "node_config",
+        lambda _, *own: NodeConfig(*own, (DIRECTORY,), tiers, group_slots=2**13),
+    )
     monkeypatch.setattr(simulator, "SlowByteWork", lambda *_: Copying.without_bytes([Tier.DRAM]))
 
 
 class Cluster(simulator.World):
     def __init__(self, nodes=2, **more):
-        shape = Shape(shipped=True, nodes=nodes, with_store=False, wire=Faults(delay_ms=(0, 1)), **more)
+        shape = Shape(
+            shipped=True, nodes=nodes, with_store=False, wire=Faults(delay_ms=(0, 1)), **more
+        )
         super().__init__(shape, lambda _client, then, outcome: then(outcome), None)
         self.names, self.failures = count(), Counter()
         self.start()
@@ -102,10 +111,15 @@ class Cluster(simulator.World):
         """Calls per second after a warm-up. Meanwhile nothing may look like a fault."""
         self.advance(2_000)
         before = len(calls)
-        sessions = {each.id for each in self.directory.state.sessions.values() if each.client != "admin"}  # which is idle
+        # Which is idle.
+        sessions = {
+            each.id for each in self.directory.state.sessions.values() if each.client != "admin"
+        }
         for _ in range(seconds):
             self.advance(1_000)
-            assert all(link.ready and not link.symptoms for link in self.directory.state.links.values())
+            assert all(
+                link.ready and not link.symptoms for link in self.directory.state.links.values()
+            )
             assert not any(member.machine.state.breakers for member in self.clients())
         assert sessions <= set(self.directory.state.sessions)
         return (len(calls) - before) / seconds
@@ -117,7 +131,9 @@ def beside_a_writer(seconds, connections, **limits):
     groups = cluster.stored("chat", 8)
     cluster.limit("train", **limits)
     reads = cluster.load("reader", lambda: GetGroup(cluster.chance.pick(groups)), pause_ms=20)
-    puts = cluster.load("writer", lambda: cluster.put("train", 16), connections=connections, depth=4)
+    puts = cluster.load(
+        "writer", lambda: cluster.put("train", 16), connections=connections, depth=4
+    )
     rate = 16 * cluster.rate(puts, seconds)
     assert not cluster.failures
     return sorted(reads)[len(reads) * 99 // 100], rate
@@ -127,7 +143,10 @@ def test_a_bulk_writer_keeps_its_limit_and_a_reader_its_p99():
     alone, _ = beside_a_writer(3, 0)
     isolated, rate = beside_a_writer(6, 3, write_bytes_per_s=400 * MIB, priority="low")
     disturbed, unlimited = beside_a_writer(1, 3)
-    print(f"p99: {alone} ms alone, {disturbed} ms at {unlimited:.0f} MiB/s, {isolated} ms at {rate:.0f} MiB/s")
+    print(
+        f"p99: {alone} ms alone, {disturbed} ms at {unlimited:.0f} MiB/s, {isolated} ms at "
+        f"{rate:.0f} MiB/s"
+    )
     assert rate == pytest.approx(400, rel=0.1)
     assert isolated <= 1.5 * alone < disturbed
 
@@ -153,12 +172,16 @@ def test_a_changed_limit_applies_at_once_and_survives_a_restart(memory):
     assert cluster.rate(puts, 2) == pytest.approx(20, rel=0.1)
 
 
-@pytest.mark.parametrize(("nodes", "depth"), [([0], 4), ([0, 1, 2, 3], 8), ([0, 0, 0, 0, 1, 2], 8), ([0, 1, 2, 3], 1)])
+@pytest.mark.parametrize(
+    ("nodes", "depth"), [([0], 4), ([0, 1, 2, 3], 8), ([0, 0, 0, 0, 1, 2], 8), ([0, 1, 2, 3], 1)]
+)
 def test_a_read_limit_holds_across_nodes_and_connections(nodes, depth):
     cluster = Cluster(4)
     groups = cluster.stored("train", 1)
     cluster.limit("train", read_bytes_per_s=100 * MIB)
-    reads = cluster.load("reader", lambda: GetGroup(groups[cluster.chance.pick(nodes)]), connections=2, depth=depth)
+    reads = cluster.load(
+        "reader", lambda: GetGroup(groups[cluster.chance.pick(nodes)]), connections=2, depth=depth
+    )
     assert cluster.rate(reads, 6) == pytest.approx(100, rel=0.1)
     assert cluster.directory.state.throttled["train"] > 0
     assert not cluster.failures
@@ -171,7 +194,9 @@ def test_reads_wait_in_order_for_longer_than_any_retry_interval(limit):
     for client in ("reader0", "reader1"):
         cluster.do(GetGroup(group), client)  # caches the route
     cluster.limit("train", **limit)
-    reads = cluster.load("reader", lambda: GetGroup(group), connections=2, depth=20, timeout_ms=25_000)
+    reads = cluster.load(
+        "reader", lambda: GetGroup(group), connections=2, depth=20, timeout_ms=25_000
+    )
     assert cluster.rate(reads, 40) == pytest.approx(2, rel=0.1)
     assert not cluster.failures
 
@@ -184,7 +209,9 @@ def test_puts_that_would_time_out_use_no_bandwidth():
     assert set(cluster.failures) == {"RateLimited"}
 
 
-@pytest.mark.parametrize("op", [lambda group: Do(c.Pin(group)), lambda group: Ask(c.Locate("", "", (group,)))])
+@pytest.mark.parametrize(
+    "op", [lambda group: Do(c.Pin(group)), lambda group: Ask(c.Locate("", "", (group,)))]
+)
 def test_the_request_rate_holds_across_connections_and_spares_other_tenants(op):
     cluster = Cluster(1)
     [own], [other] = cluster.stored("train", 1), cluster.stored("chat", 1)

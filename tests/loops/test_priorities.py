@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from pinfold.backends.tiers.bytework import ThreadedByteWork
+from pinfold.backends.tiers.executor import ThreadedByteWork
 from pinfold.backends.tiers.memory_tier import MemoryTier
 from pinfold.core.commands import Spec
 from pinfold.core.effects import CloneInstance, LoadBlocks, ReleaseInstance
@@ -18,10 +18,10 @@ from pinfold.core.node.state import Copy, Kind, Work
 from pinfold.core.orders import HeartbeatSeen
 from pinfold.core.reports import Condition
 from pinfold.core.requests import Read, Write
-from pinfold.loops.intake import Intake
+from pinfold.loops.flow_control import Intake
 from pinfold.loops.isolation import Isolation
 from pinfold.settings.sources import load
-from tests.bytework_world import at, settle, ssd_store
+from tests.support.executor_harness import at, settle, ssd_store
 
 MIB = 2**20
 HIGH, NORMAL, LOW = COPIES = [CopyId(0, number, 0) for number in (1, 2, 3)]
@@ -31,19 +31,33 @@ HIGH, NORMAL, LOW = COPIES = [CopyId(0, number, 0) for number in (1, 2, 3)]
 def node():
     node = Node(load({"node.name": "n1"}).settings.node_config("n1"), "boot")
     for copy, tenant in zip(COPIES, PRIORITIES, strict=True):
-        node.state.copies[copy] = Copy(copy, Spec(b"", Key(tenant, "m", "r", Layout(), "p", 1), (MIB,)), Condition.VERIFIED, ())
+        node.state.copies[copy] = Copy(
+            copy, Spec(b"", Key(tenant, "m", "r", Layout(), "p", 1), (MIB,)), Condition.VERIFIED, ()
+        )
     return node
 
 
 @pytest.fixture
 def isolation(node):
     isolation = Isolation(node, print)
-    isolation.update(HeartbeatSeen(0, 1, 1, False, limits=tuple(TenantLimits(name, MIB, priority=name) for name in PRIORITIES)))
+    isolation.update(
+        HeartbeatSeen(
+            0,
+            1,
+            1,
+            False,
+            limits=tuple(TenantLimits(name, MIB, priority=name) for name in PRIORITIES),
+        )
+    )
     return isolation
 
 
 def test_background_requests_go_by_class_one_slice_at_a_time_until_overdue(isolation):
-    requests = [Read("a", "1", LOW, (0,)), Read("n2", "2", HIGH, (0,), True), *[Write("a", "3", LOW, (0,), (0,))] * 2]
+    requests = [
+        Read("a", "1", LOW, (0,)),
+        Read("n2", "2", HIGH, (0,), True),
+        *[Write("a", "3", LOW, (0,), (0,))] * 2,
+    ]
     assert all(isolation.defers("a", request, 0) for request in reversed(requests))
     served = [[request.token for _, request in isolation.deferred(now)] for now in (1, 2, 550)]
     assert served == [["1"], ["2"], ["3", "3"]]
@@ -51,7 +65,9 @@ def test_background_requests_go_by_class_one_slice_at_a_time_until_overdue(isola
 
 def test_only_a_tenants_own_reads_use_its_limit(isolation):
     fetch = Read("a", "t", LOW, (0,), patient=True)
-    assert [isolation.admits("a", fetch, caller, 0) for caller in ("", "high", "low", "low", "")] == [1, 1, 1, 0, 1]
+    assert [
+        isolation.admits("a", fetch, caller, 0) for caller in ("", "high", "low", "low", "")
+    ] == [1, 1, 1, 0, 1]
 
 
 def test_sockets_are_served_by_priority(node, isolation):
@@ -62,7 +78,10 @@ def test_sockets_are_served_by_priority(node, isolation):
     assert [read.copy for _, read in intake.admitted(0)] == COPIES
     for _ in range(2):
         intake.begin_turn()
-        taken = [bool(wire.sink("a", Write("a", "t", copy, (0,), (0,)), (MIB,), 0)) for copy in (LOW, LOW, NORMAL)]
+        taken = [
+            bool(wire.sink("a", Write("a", "t", copy, (0,), (0,)), (MIB,), 0))
+            for copy in (LOW, LOW, NORMAL)
+        ]
         assert (taken, intake.has_paused_bulk) == ([True, False, True], True)
 
 
@@ -71,10 +90,16 @@ def test_storage_io_ranks_by_class_and_then_by_tenant(node, isolation):
     node.state.works[2] = Work(2, Kind.LOAD, LOW, Tier.SSD, 0, client="n2", patient=True)
     ssd, dram = at(LOW, Tier.SSD), at(LOW, Tier.DRAM)
     classes = (
-        lambda spec: LoadBlocks(1, ssd, spec, (0,)), lambda spec: CloneInstance(3, ssd, dram, spec, b""),
-        lambda spec: LoadBlocks(2, ssd, spec, (0,)), lambda spec: CloneInstance(4, dram, ssd, spec, b""),
-    )  # fmt: skip
-    found = [isolation.urgency(make(copy.spec)) for make in classes for copy in node.state.copies.values()]
+        lambda spec: LoadBlocks(1, ssd, spec, (0,)),
+        lambda spec: CloneInstance(3, ssd, dram, spec, b""),
+        lambda spec: LoadBlocks(2, ssd, spec, (0,)),
+        lambda spec: CloneInstance(4, dram, ssd, spec, b""),
+    )
+    found = [
+        isolation.urgency(make(copy.spec))
+        for make in classes
+        for copy in node.state.copies.values()
+    ]
     assert found == [(delay, delay == 550) for delay in range(0, 551, 50)]
 
 

@@ -1,4 +1,4 @@
-"""What each role may say, at a directory and at a node (`loops/roles.py`)."""
+"""What each role may say, at a directory and at a node (`pinfold/loops/roles.py`)."""
 
 from typing import Any
 
@@ -32,7 +32,9 @@ def test_reports_come_from_the_node_itself(roles: Roles) -> None:
     assert [roles.at_directory(WHO[role], own) for role in ("client:a", "admin")] == [None, None]
 
 
-def test_a_client_is_heard_for_its_tenant_an_admin_for_all_and_a_node_not_at_all(roles: Roles) -> None:
+def test_a_client_is_heard_for_its_tenant_an_admin_for_all_and_a_node_not_at_all(
+    roles: Roles,
+) -> None:
     asked = commands.Status(Peer("c"), "t")
     assert roles.at_directory(WHO["client:a"], asked) == ForTenant("a", asked)
     assert roles.at_directory(WHO["admin"], asked) is asked
@@ -48,12 +50,20 @@ def test_a_node_drains_itself_and_says_nothing_else(roles: Roles) -> None:
         return commands.Command(Peer("c"), SessionId(1), 1, 1, body)
 
     own, other = NodeName("n1"), NodeName("n2")
-    assert all(heard(does(body)) for body in (commands.Drain(own), commands.Drain(own, on=False), commands.Cancel()))
+    assert all(
+        heard(does(body))
+        for body in (commands.Drain(own), commands.Drain(own, on=False), commands.Cancel())
+    )
     others = (commands.Drain(other), commands.Batch((commands.Drain(own),)), commands.Purge("a"))
     assert not any(heard(does(body)) for body in others)
-    assert [heard(commands.Await(Peer("c"), "t", "drained", node=node)) for node in (own, other)] == [True, False]
+    assert [
+        heard(commands.Await(Peer("c"), "t", "drained", node=node)) for node in (own, other)
+    ] == [True, False]
     assert not heard(commands.Await(Peer("c"), "t", "purged", node=own))
-    assert [heard(commands.OpenSession(Peer("c"), "t", name)) for name in ("", "a/job")] == [True, False]
+    assert [heard(commands.OpenSession(Peer("c"), "t", name)) for name in ("", "a/job")] == [
+        True,
+        False,
+    ]
 
 
 @pytest.mark.parametrize("kind", [requests.Read, requests.AbortWrite])
@@ -62,7 +72,9 @@ def test_a_node_serves_a_tenant_its_own_copies_alone(roles: Roles, kind: Any) ->
         asked = kind(Peer("c"), "t", copy, *([()] if kind is requests.Read else []))
         assert roles.at_node(WHO["client:a"], asked, tenant_of) is (asked if served else NOT_THERE)
         assert roles.at_node(WHO["admin"], asked, tenant_of) is asked
-        assert roles.at_node(WHO["node:n1"], asked, tenant_of) is (asked if kind is requests.Read else FORBIDDEN)
+        assert roles.at_node(WHO["node:n1"], asked, tenant_of) is (
+            asked if kind is requests.Read else FORBIDDEN
+        )
 
 
 def test_what_a_tenant_has_read_counts_for_its_own_copies(roles: Roles) -> None:
@@ -70,7 +82,9 @@ def test_what_a_tenant_has_read_counts_for_its_own_copies(roles: Roles) -> None:
     assert roles.at_node(WHO["client:a"], told, tenant_of).reads == ((OURS, 1),)
 
 
-@pytest.mark.parametrize("role", ["", "client", "client:", "admin:x", "client:a/b", "client:a b", "king"])
+@pytest.mark.parametrize(
+    "role", ["", "client", "client:", "admin:x", "client:a/b", "client:a b", "king"]
+)
 def test_what_is_no_role(role: str) -> None:
     with pytest.raises(ValueError, match="invalid role"):
         check_role(role)

@@ -1,4 +1,6 @@
-"""Model checking of two directory loops on one store: every interleaving of their store operations."""
+"""Model checking of two directory loops on one store: every interleaving of their store
+operations.
+"""
 
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -8,21 +10,24 @@ import pytest
 
 from pinfold.backends.base import StoreFenced
 from pinfold.backends.metadata.memory import Fault, MemoryStore
-from pinfold.chaos.simulator.shape import Shape
-from pinfold.chaos.simulator.trace import Trace
-from pinfold.chaos.simulator.world import World
 from pinfold.core.answers import SessionOpened
 from pinfold.core.commands import OpenSession
 from pinfold.core.directory.state import RECORD_TYPES, DirectoryConfig
 from pinfold.core.effects import SESSIONS
 from pinfold.loops.directory import DirectoryLoop
 from pinfold.loops.logs import Log
+from pinfold.verify.simulator.config import Shape
+from pinfold.verify.simulator.trace import Trace
+from pinfold.verify.simulator.world import World
 
 EMPTY = MemoryStore(RECORD_TYPES)
 
 
 class Process:
-    """A loop's host, transport and store. It stops before each store operation until it is scheduled."""
+    """A loop's host, transport and store.
+
+    It stops before each store operation until it is scheduled.
+    """
 
     reason, fds, ready_fds = "", (), ()
     look = pause = unreachable = take_problems = lambda self, *given: []
@@ -31,7 +36,9 @@ class Process:
     def __init__(self, name, store, stopped, claims):
         self.name, self.store, self.stopped, self.claims = name, store, stopped, claims
         self.scheduled, self.inbox, self.sessions, self.running = Semaphore(0), [], [], False
-        self.loop = DirectoryLoop(DirectoryConfig(), self, self, lambda: store.reopen() or self, Log("", threshold=1_000))
+        self.loop = DirectoryLoop(
+            DirectoryConfig(), self, self, lambda: store.reopen() or self, Log("", threshold=1_000)
+        )
 
     def __getattr__(self, name):
         if self.running and name in ("term", "load", "commit"):
@@ -70,14 +77,30 @@ class Process:
             self.stopped.release()
 
 
-@pytest.mark.parametrize("faults", [None, (), (Fault.UNKNOWN_DONE,), (Fault.UNKNOWN_LOST,), (Fault.REFUSED,) * 3], ids=str)
+@pytest.mark.parametrize(
+    "faults",
+    [None, (), (Fault.UNKNOWN_DONE,), (Fault.UNKNOWN_LOST,), (Fault.REFUSED,) * 3],
+    ids=str,
+)
 def test_no_interleaving_loses_a_commit_repeats_an_id_or_reinstates_a_deposed_leader(faults):
-    """With `faults` None both start at once. Otherwise one leads, and its next commits meet the faults."""
+    """With `faults` None both start at once.
+
+    Otherwise one leads, and its next commits meet the faults.
+    """
     schedules, endings = [()], set()
     with ThreadPoolExecutor(2) as pool:
         while schedules:
-            prefix, taken, claims, work, store, stopped = schedules.pop(), [], [], [], EMPTY.copy(), Semaphore(0)
-            both = old, new = [Process(name, store.rival(), stopped, claims) for name in ("old", "new")]
+            prefix, taken, claims, work, store, stopped = (
+                schedules.pop(),
+                [],
+                [],
+                [],
+                EMPTY.copy(),
+                Semaphore(0),
+            )
+            both = old, new = [
+                Process(name, store.rival(), stopped, claims) for name in ("old", "new")
+            ]
             if faults is not None:
                 old.loop.begin(old)
                 old.store.inject(*faults)
@@ -93,7 +116,11 @@ def test_no_interleaving_loses_a_commit_repeats_an_id_or_reinstates_a_deposed_le
             assert [each.result() for each in work] == [None, None]
             issued, leader = old.sessions + new.sessions, old if claims[-1] == "old" else new
             assert len(issued) == len(set(issued)), taken
-            assert set(issued) <= set(store.load()[SESSIONS]) == set(leader.loop.machine.state.sessions), taken
+            assert (
+                set(issued)
+                <= set(store.load()[SESSIONS])
+                == set(leader.loop.machine.state.sessions)
+            ), taken
             assert len(claims) == len(set(claims)), taken
             endings.add((bool(old.sessions), bool(new.sessions)))
     assert endings >= {(True, True), (False, True)}

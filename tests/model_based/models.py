@@ -1,7 +1,7 @@
 """The state machines that transcripts can play, by name."""
 
-from .test_client_model import ClientModel
-from .test_node_model import NodeAgainstDictionary
-from .told import Told
+from tests.model_based.failure_transcript import Told
+from tests.model_based.test_client_model import ClientModel
+from tests.model_based.test_node_model import NodeAgainstDictionary
 
 MODELS: dict[str, type[Told]] = {each.NAME: each for each in (ClientModel, NodeAgainstDictionary)}

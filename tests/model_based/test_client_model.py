@@ -1,9 +1,11 @@
-"""The client machine against a model of the other side, over a wire that loses, repeats and reorders.
+"""The client machine against a model of the other side, over a wire that loses, repeats and
+reorders.
 
-Always: the client's own audit finds nothing, no call is answered twice, nothing is applied twice (ONCE-1).
-At the end the wire is healed and time passes; then every call has its answer (ANSWER-1), what was told `Done` has happened
-once, what was told to have failed for sure has not happened, bytes are those that were written (BYTES-1), and the holds that
-are left are exactly those that callers were given (HOLD-1).
+Always: the client's own audit finds nothing, no call is answered twice, nothing is applied twice
+(ONCE-1). At the end the wire is healed and time passes; then every call has its answer (ANSWER-1),
+what was told `Done` has happened once, what was told to have failed for sure has not happened,
+bytes are those that were written (BYTES-1), and the holds that are left are exactly those that
+callers were given (HOLD-1).
 """
 
 from __future__ import annotations
@@ -15,13 +17,24 @@ from hypothesis import strategies as st
 from hypothesis.stateful import invariant
 
 from pinfold.core import commands as c
-from pinfold.core.client.calls import Ask, Call, CancelCall, Do, Done, Failed, GetGroup, GotGroup, Op, PutDone
+from pinfold.core.client.calls import (
+    Ask,
+    Call,
+    CancelCall,
+    Do,
+    Done,
+    Failed,
+    GetGroup,
+    GotGroup,
+    Op,
+    PutDone,
+)
 from pinfold.core.client.state import Degradation
 from pinfold.core.events import PeerReturned, PeerUnreachable, Tick
 from pinfold.core.ids import HoldId, Peer
-from tests.client_cluster import FakeCluster, run_to_quiet
-from tests.client_world import DIRECTORY, NODE, Script, put_of
-from tests.model_based.told import Told, initialize, rule
+from tests.model_based.failure_transcript import Told, initialize, rule
+from tests.support.client_harness import DIRECTORY, NODE, Script, put_of
+from tests.support.fake_cluster import FakeCluster, run_to_quiet
 
 NAMES = ("a", "b", "c")
 PUTS = {put_of(name, blocks=3).spec.group: put_of(name, blocks=3) for name in NAMES}
@@ -46,9 +59,15 @@ class ClientModel(Told):
     )
     def begin(self, window: int, mode: Degradation, batch: int, seed: int) -> None:
         self.script = Script(
-            window=window, degradation=mode, batch_max=batch, write_chunk_bytes=8, read_chunk_bytes=4,
-            timeout_ms=3_000, background_ms=20_000, node_attempts=2,
-        )  # fmt: skip
+            window=window,
+            degradation=mode,
+            batch_max=batch,
+            write_chunk_bytes=8,
+            read_chunk_bytes=4,
+            timeout_ms=3_000,
+            background_ms=20_000,
+            node_attempts=2,
+        )
         self.script.client.state.random = seed
         self.cluster = FakeCluster(window=window)
         self.wire: list[tuple[str, Any]] = []  # (target, message); "" is the client
@@ -71,7 +90,9 @@ class ClientModel(Told):
 
     @rule(group=GROUPS, timeout_ms=st.sampled_from([50, 1_000, 8_000]), keep=st.booleans())
     def get(self, group: str, timeout_ms: int, keep: bool) -> None:
-        self.submit(GetGroup(GROUP[group], request=f"get {self.calls + 1}", keep_pin=keep), timeout_ms)
+        self.submit(
+            GetGroup(GROUP[group], request=f"get {self.calls + 1}", keep_pin=keep), timeout_ms
+        )
 
     @rule(group=GROUPS, timeout_ms=st.sampled_from([50, 1_000]))
     def ref(self, group: str, timeout_ms: int) -> None:
@@ -80,7 +101,10 @@ class ClientModel(Told):
     @rule(group=GROUPS, other=GROUPS)
     def batch(self, group: str, other: str) -> None:
         request = f"batch {self.calls + 1}"
-        self.submit(Do(c.Batch((c.Ref(GROUP[group], request), c.Pin(GROUP[other], request=request + "b")))), 1_000)
+        self.submit(
+            Do(c.Batch((c.Ref(GROUP[group], request), c.Pin(GROUP[other], request=request + "b")))),
+            1_000,
+        )
 
     @rule(number=PICK)
     def release(self, number: int) -> None:
@@ -198,18 +222,22 @@ class ClientModel(Told):
     def nothing_is_applied_twice(self) -> None:
         if hasattr(self, "cluster"):
             for request, times in self.cluster.applied.items():
-                assert times <= 1 or request.startswith(("put", "get")), request  # these may take several commands
+                # These may take several commands.
+                assert times <= 1 or request.startswith(("put", "get")), request
 
     def end(self) -> None:
         if not hasattr(self, "script"):
             return
         self.cluster.overloaded = self.cluster.full = 0
         for target, message in self.wire:  # what is still on the way arrives, late
-            for answer in [message] if target == "" else self.cluster.receive(Peer(target), message):
+            for answer in (
+                [message] if target == "" else self.cluster.receive(Peer(target), message)
+            ):
                 self.script.step(answer)
         for _ in range(2):
             run_to_quiet(self.script, self.cluster, rounds=3_000)
-            self.script.pass_ms(self.script.client.state.session.lease_ms // 3 + 1)  # a renewal tells of losses
+            # A renewal tells of losses.
+            self.script.pass_ms(self.script.client.state.session.lease_ms // 3 + 1)
         run_to_quiet(self.script, self.cluster)
         self.wire = []
         self.drain()
@@ -218,10 +246,18 @@ class ClientModel(Told):
             request = getattr(getattr(op, "body", None), "request", "")
             if request:
                 reply, times = self.script.replies[call], self.cluster.applied.get(request, 0)
-                assert times == 1 if isinstance(reply, Done) else not (reply.definite and times), (op, reply, times)
+                assert times == 1 if isinstance(reply, Done) else not (reply.definite and times), (
+                    op,
+                    reply,
+                    times,
+                )
         lost = self.script.client.state.lost_holds
         left = sorted(hold for hold in set(self.kept) if hold not in lost)
-        orphans = [hold for hold in self.cluster.holds if hold.session != self.script.client.state.session.id]
+        orphans = [
+            hold
+            for hold in self.cluster.holds
+            if hold.session != self.script.client.state.session.id
+        ]
         for hold in orphans:  # of a session that the client has given up: they end with its lease
             self.cluster.release(hold)
         assert sorted(self.cluster.holds) == left

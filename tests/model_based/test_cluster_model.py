@@ -1,8 +1,9 @@
 """A cluster of the real machines over a bad wire, with crashes, against a dictionary.
 
-Hypothesis draws what `actions` and `trouble` in `chaos/simulator` list, in any order and with any arguments; after each step
-the machines' invariants and what callers may rely on are checked, and at the end that everything comes to rest with nothing left
-over (LIVE-1). The simulator plays the same actions from a seed, deeper; here are a few of its seeds.
+Hypothesis draws what `actions` and `trouble` in `pinfold/verify/simulator` list, in any order and
+with any arguments; after each step the machines' invariants and what callers may rely on are
+checked, and at the end that everything comes to rest with nothing left over (LIVE-1). The simulator
+plays the same actions from a seed, deeper; here are a few of its seeds.
 """
 
 from __future__ import annotations
@@ -16,17 +17,17 @@ from hypothesis import Phase, note, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
 
-from pinfold.chaos.faults import planted
-from pinfold.chaos.simulator import plan, simulate, story_of
-from pinfold.chaos.simulator.actions import arguments
-from pinfold.chaos.simulator.end import finish
-from pinfold.chaos.simulator.model import Run
-from pinfold.chaos.simulator.run import BadLine, Failure, Step, scenario, steps_of
-from pinfold.chaos.simulator.shape import shape_of
-from pinfold.chaos.simulator.trouble import ACTIONS
 from pinfold.core.errors import InvariantViolation
-from tests.model_based.told import scripted
-from tests.story import Story, replay, unparse
+from pinfold.verify.mutants import planted
+from pinfold.verify.simulator import plan, simulate, story_of
+from pinfold.verify.simulator.actions import arguments
+from pinfold.verify.simulator.config import shape_of
+from pinfold.verify.simulator.fault_actions import ACTIONS
+from pinfold.verify.simulator.model import Run
+from pinfold.verify.simulator.quiescence import finish
+from pinfold.verify.simulator.run import BadLine, Failure, Step, scenario, steps_of
+from tests.model_based.failure_transcript import scripted
+from tests.support.transcript import Story, replay, unparse
 
 
 class _Cluster(RuleBasedStateMachine):
@@ -48,14 +49,18 @@ class _Cluster(RuleBasedStateMachine):
             self.act(name, args)
 
     def guarded(self, what: Callable[[], Any]) -> Any:
-        """Run `what`; a failure tells how to see it again without Hypothesis, and what to paste into tests/scenarios."""
+        """Run `what`; a failure tells how to see it again without Hypothesis, and what to paste
+        into tests/scenarios.
+        """
         try:
             return what()
         except Exception as error:
             self.failed = True
             command = plan(self.seed, profile="mixed").command(self.done)
             note(f"REPRODUCE: {command}")
-            note(scenario(self.seed, "mixed", self.done, ["Found by the cluster model.", str(error)]))
+            note(
+                scenario(self.seed, "mixed", self.done, ["Found by the cluster model.", str(error)])
+            )
             raise
 
     def act(self, name: str, args: tuple[int, ...]) -> None:
@@ -80,19 +85,24 @@ def _rule_of(name: str) -> Any:
 Cluster = type("Cluster", (_Cluster,), {name: _rule_of(name) for name in ACTIONS})
 
 TestCluster = Cluster.TestCase
-# Without shrinking: a run takes long for that, and the seeded driver shrinks a list of actions faster (`--shrink`).
+# Without shrinking: a run takes long for that, and the seeded driver shrinks a list of actions
+# faster (`--shrink`).
 TestCluster.settings = settings(
-    max_examples=max(1, settings().max_examples * 2 // 5), phases=(Phase.explicit, Phase.reuse, Phase.generate)
+    max_examples=max(1, settings().max_examples * 2 // 5),
+    phases=(Phase.explicit, Phase.reuse, Phase.generate),
 )
 
 
-# ---- what a failure prints ---------------------------------------------------------------------------------------
+# ---- what a failure prints
 
 
 @pytest.mark.parametrize(
-    ("mutant", "seed"), [("evicts_ignore_pins", 0), ("aborts_keep_the_epoch", 0), ("unknown_copies_stay", 2)]
+    ("mutant", "seed"),
+    [("evicts_ignore_pins", 0), ("aborts_keep_the_epoch", 0), ("unknown_copies_stay", 2)],
 )
-def test_the_scenario_of_a_failure_breaks_alike_and_is_told_to_its_end_without_the_fault(mutant: str, seed: int) -> None:
+def test_the_scenario_of_a_failure_breaks_alike_and_is_told_to_its_end_without_the_fault(
+    mutant: str, seed: int
+) -> None:
     with planted(mutant):
         failure = plan(seed, profile="mixed", steps=120).play()
         assert isinstance(failure, Failure)
@@ -104,16 +114,22 @@ def test_the_scenario_of_a_failure_breaks_alike_and_is_told_to_its_end_without_t
 
 
 def test_a_failing_model_prints_its_scenario() -> None:
-    """From the notes that Hypothesis prints below a failure, pasted as they are: it breaks with the fault, and not without."""
+    """From the notes that Hypothesis prints below a failure, pasted as they are: it breaks with the
+    fault, and not without.
+    """
     with planted("evicts_ignore_pins"):
         failure = plan(0, profile="mixed", steps=120).play()
         assert isinstance(failure, Failure)
         doomed = scripted(Cluster, lambda model: model.play(0, failure.steps))
         with pytest.raises(InvariantViolation, match="USE-1") as failed:
-            run_state_machine_as_test(doomed, settings=settings(TestCluster.settings, max_examples=1))
+            run_state_machine_as_test(
+                doomed, settings=settings(TestCluster.settings, max_examples=1)
+            )
         notes = "\n".join(failed.value.__notes__)
         assert len(re.findall("^REPRODUCE: pinfold simulate ", notes, re.MULTILINE)) == 1
-        text = re.search(r"^# Found by the cluster model\.\n.*?^at rest\n", notes, re.MULTILINE | re.DOTALL)
+        text = re.search(
+            r"^# Found by the cluster model\.\n.*?^at rest\n", notes, re.MULTILINE | re.DOTALL
+        )
         assert text is not None
         with pytest.raises(InvariantViolation, match="USE-1"):
             replay(text[0])
@@ -139,7 +155,7 @@ def test_a_line_that_is_no_action_is_refused_in_a_sentence(line: str, why: str) 
         Story().do(["simulate", "0", "windy"])
 
 
-# ---- the seeded driver -------------------------------------------------------------------------------------------
+# ---- the seeded driver
 
 
 def comes_to_rest(seed: int, steps: int) -> None:

@@ -1,6 +1,8 @@
-"""The checks can fail: each of these faults, switched on in the machines, must be found by the seeded driver within a few seeds.
+"""The checks can fail: each of these faults, switched on in the machines, must be found by the
+seeded driver within a few seeds.
 
-A mutant is a switch on one function or row. One that no seed notices fails the test: then a check is missing, or an action.
+A mutant is a switch on one function or row. One that no seed notices fails the test: then a check
+is missing, or an action.
 """
 
 from __future__ import annotations
@@ -10,19 +12,21 @@ from typing import Any
 
 import pytest
 
-from pinfold.chaos.simulator import actions as do
-from pinfold.chaos.simulator import trouble as go
-from pinfold.chaos.simulator.actions import Action
-from pinfold.chaos.simulator.run import Failure, Wheel, play, steps_of, wheel_of
-from pinfold.chaos.simulator.shape import STORMS
 from pinfold.core import driver
-from pinfold.core.client import steps as client_steps
-from pinfold.core.directory import creating, housekeeping, ledger, membership, moving, rows, sessions, table
-from pinfold.core.directory.table import On, Row
+from pinfold.core.client import call_lifecycle as client_steps
+from pinfold.core.directory import timers
+from pinfold.core.directory.handlers import creation, membership, sessions
+from pinfold.core.directory.records import ledger, migration, table, transitions
+from pinfold.core.directory.records.table import On, Row
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, Role, State
 from pinfold.transport.inproc import Faults
+from pinfold.verify.simulator import actions as do
+from pinfold.verify.simulator import fault_actions as go
+from pinfold.verify.simulator.actions import Action
+from pinfold.verify.simulator.config import STORMS
+from pinfold.verify.simulator.run import Failure, Wheel, play, steps_of, wheel_of
 from tests.mutants.record import Switch, name_of, switched
 
 SEEDS_MAX = 40
@@ -34,7 +38,7 @@ def around(patch: pytest.MonkeyPatch, module: Any, name: str, make: Callable[[An
     patch.setattr(module, name, make(getattr(module, name)))
 
 
-# ---- fencing and repair ------------------------------------------------------------------------------------------
+# ---- fencing and repair
 
 
 def what_is_away_is_forgotten(patch: pytest.MonkeyPatch) -> None:
@@ -47,7 +51,7 @@ def what_is_away_is_forgotten(patch: pytest.MonkeyPatch) -> None:
             listed = tuple(one for one in turn.state.copies[group_id] if one.id != copy_id)
             turn.state.copies[group_id] = listed
         elif copy is not None:
-            moving.gone(turn, group, copy, rows.Reason.NODE_LOST)
+            migration.gone(turn, group, copy, transitions.Reason.NODE_LOST)
 
     patch.setattr(membership, "_lapse_copy", lapse_copy)
 
@@ -62,21 +66,25 @@ def absence_has_no_end(patch: pytest.MonkeyPatch) -> None:
 
         return later
 
-    around(patch, housekeeping, "_time_is_up", make)
+    around(patch, timers, "_time_is_up", make)
 
 
-# ---- bytes -------------------------------------------------------------------------------------------------------
+# ---- bytes
 
 
 def copy_ids_come_back(patch: pytest.MonkeyPatch) -> None:
     """COPY-3 off: ids are taken from a small set."""
-    for module in (creating, moving):
-        patch.setattr(module, "CopyId", lambda shard, revision, ordinal: CopyId(shard, 1 + revision % 11, ordinal))
+    for module in (creation, migration):
+        patch.setattr(
+            module,
+            "CopyId",
+            lambda shard, revision, ordinal: CopyId(shard, 1 + revision % 11, ordinal),
+        )
 
 
 def a_late_sealed_counts(patch: pytest.MonkeyPatch) -> None:
     """A write that was given up becomes readable when its node says so at last."""
-    row = Row(State.EVICTING, On.SEALED, Role.FREEING, (State.LOCAL,), (), rows.sealed)
+    row = Row(State.EVICTING, On.SEALED, Role.FREEING, (State.LOCAL,), (), transitions.sealed)
     patch.setitem(table.TABLE, (State.EVICTING, On.SEALED, Role.FREEING), row)
 
 
@@ -95,7 +103,7 @@ def the_first_content_is_remembered(patch: pytest.MonkeyPatch) -> None:
     patch.setitem(table.TABLE, (State.WRITING, On.SEALED, Role.INCOMING), wrong)
 
 
-# ---- decisions ---------------------------------------------------------------------------------------------------
+# ---- decisions
 
 
 def nobody_is_promoted(patch: pytest.MonkeyPatch) -> None:
@@ -104,12 +112,12 @@ def nobody_is_promoted(patch: pytest.MonkeyPatch) -> None:
     def make(right: Any) -> Any:
         def read_off(*args: Any, **known: Any) -> Any:
             found = right(*args, **known)
-            found.promote = rows.NO_COPY
+            found.promote = transitions.NO_COPY
             return found
 
         return read_off
 
-    around(patch, moving, "read_off", make)
+    around(patch, migration, "read_off", make)
 
 
 def an_epoch_lasts_for_ever(patch: pytest.MonkeyPatch) -> None:
@@ -123,7 +131,7 @@ def an_epoch_lasts_for_ever(patch: pytest.MonkeyPatch) -> None:
 
         return decided
 
-    around(patch, rows, "decided", make)
+    around(patch, transitions, "decided", make)
 
 
 def room_is_back_at_the_decision(patch: pytest.MonkeyPatch) -> None:
@@ -140,14 +148,16 @@ def room_is_back_at_the_decision(patch: pytest.MonkeyPatch) -> None:
     around(patch, ledger, "_changed", make)
 
 
-# ---- sessions, holds, commits ------------------------------------------------------------------------------------
+# ---- sessions, holds, commits
 
 
 def answers_are_dropped_early(patch: pytest.MonkeyPatch) -> None:
     """An answer is kept until the next number comes, not until the caller has it."""
 
     def make(right: Any) -> Any:
-        return lambda turn, command, answered: right(turn, evolve(command, low=command.sequence), answered)
+        return lambda turn, command, answered: right(
+            turn, evolve(command, low=command.sequence), answered
+        )
 
     around(patch, sessions, "record", make)
 
@@ -169,7 +179,7 @@ def clients_keep_what_they_took(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(client_steps, "release", lambda turn, hold: None)
 
 
-# ---- what finds them ---------------------------------------------------------------------------------------------
+# ---- what finds them
 
 STORM = Faults(loss=0.1, duplicate=0.3, reorder=0.5, reorder_ms=800, delay_ms=(0, 20))
 LATE = Faults(duplicate=0.3, reorder=0.6, reorder_ms=3_000, delay_ms=(0, 20))
@@ -181,20 +191,36 @@ DIETS: dict[Switch, tuple[Wheel, dict[str, Any]]] = {
     "orders_under_any_number": (wheel_of(_PUTS | {do.move: 6, do.evict: 2}), {"wire": STORM}),
     "absence_always_counts": (wheel_of(_PUTS | {do.move: 6, do.replicate: 6, do.evict: 2}), OFTEN),
     "reports_of_any_incarnation": (
-        wheel_of(_PUTS | {do.replicate: 4, go.crash_node: 4}, length=range(1, 3)), {"wire": LATE, "inventory_ms": 60}
+        wheel_of(_PUTS | {do.replicate: 4, go.crash_node: 4}, length=range(1, 3)),
+        {"wire": LATE, "inventory_ms": 60},
     ),
     "cancelled_calls_are_over_at_once": (
-        wheel_of({do.put: 12, do.cancel_call: 12, do.advance: 4, do.release_request: 2}, length=range(2)), {"wire": STORM}
+        wheel_of(
+            {do.put: 12, do.cancel_call: 12, do.advance: 4, do.release_request: 2}, length=range(2)
+        ),
+        {"wire": STORM},
     ),
-    "freeing_comes_back": (wheel_of({do.put: 8, do.release_request: 3, do.advance: 6, do.move: 14, do.cancel_move: 4}), {}),
+    "freeing_comes_back": (
+        wheel_of({do.put: 8, do.release_request: 3, do.advance: 6, do.move: 14, do.cancel_move: 4}),
+        {},
+    ),
     absence_has_no_end: (wheel_of(_PUTS | {do.wait: 3, go.crash_node: 2}, length=range(7, 8)), {}),
     a_late_sealed_counts: (
-        wheel_of(_PUTS | {do.evict: 1, do.close_session: 2}, timeout=range(1), which=range(1)), {"wire": STORM}
+        wheel_of(_PUTS | {do.evict: 1, do.close_session: 2}, timeout=range(1), which=range(1)),
+        {"wire": STORM},
     ),
-    nobody_is_promoted: (wheel_of(_PUTS | {do.replicate: 16, go.crash_node: 2}, length=range(2, 5)), {}),
-    words_leave_before_they_are_durable: (wheel_of(_PUTS | {go.commit_fault: 3}, kind=range(3, 4)), {}),
+    nobody_is_promoted: (
+        wheel_of(_PUTS | {do.replicate: 16, go.crash_node: 2}, length=range(2, 5)),
+        {},
+    ),
+    words_leave_before_they_are_durable: (
+        wheel_of(_PUTS | {go.commit_fault: 3}, kind=range(3, 4)),
+        {},
+    ),
 }
-"""Where a seed's own actions would take long: actions, and changes of the cluster, that lead there."""
+"""Where a seed's own actions would take long: actions, and changes of the cluster, that lead
+there.
+"""
 
 MUTANTS: tuple[Switch, ...] = (
     "orders_under_any_number",
@@ -228,7 +254,9 @@ def test_a_mutant_dies(mutant: Switch) -> None:
         for seed in range(SEEDS_MAX):
             outcome = play(seed, steps_of(seed, STEPS, wheel), **changes)
             if isinstance(outcome, Failure):
-                assert isinstance(outcome.error, InvariantViolation), f"seed {seed}: {outcome.error!r}"
+                assert isinstance(outcome.error, InvariantViolation), (
+                    f"seed {seed}: {outcome.error!r}"
+                )
                 return
     pytest.fail(f"nothing was noticed in {SEEDS_MAX} seeds", pytrace=False)
 

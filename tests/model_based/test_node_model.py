@@ -1,9 +1,11 @@
-"""One node against a dictionary: byte work ends in any order, or fails, or finds damage; orders and requests come as they like.
+"""One node against a dictionary: byte work ends in any order, or fails, or finds damage; orders and
+requests come as they like.
 
-The dictionary knows what was sealed under each copy id, and who was promised what. It says: bytes that are given are the
-sealed ones (BYTES-1); a copy that is whole and wanted can be read (COPY-1); memory under a guard stays as it was (USE-1);
-each request is answered once (ANSWER-1); and when everything is let go, nothing is left (CAP-1). The node's own invariants
-are checked by `NodeWorld.step`.
+The dictionary knows what was sealed under each copy id, and who was promised what. It says: bytes
+that are given are the sealed ones (BYTES-1); a copy that is whole and wanted can be read (COPY-1);
+memory under a guard stays as it was (USE-1); each request is answered once (ANSWER-1); and when
+everything is let go, nothing is left (CAP-1). The node's own invariants are checked by
+`NodeWorld.step`.
 """
 
 from __future__ import annotations
@@ -15,11 +17,18 @@ from hypothesis.stateful import invariant, precondition
 
 from pinfold.core import events, orders, reports, requests
 from pinfold.core.commands import Spec
-from pinfold.core.effects import CloneInstance, Instance, LoadBlocks, ReleaseInstance, StoreBlocks, VerifyInstance
+from pinfold.core.effects import (
+    CloneInstance,
+    Instance,
+    LoadBlocks,
+    ReleaseInstance,
+    StoreBlocks,
+    VerifyInstance,
+)
 from pinfold.core.ids import CopyId, Peer, Reason, Tier
 from pinfold.core.node.state import NodeConfig
-
-from ..node_world import (
+from tests.model_based.failure_transcript import Told, rule
+from tests.support.node_harness import (
     N2,
     NODE2,
     READER,
@@ -33,8 +42,7 @@ from ..node_world import (
     manifest_of,
     spec_of,
     write_of,
-)  # fmt: skip
-from .told import Told, rule
+)
 
 PICK = st.integers(0, 1_000)
 LOCAL = st.sampled_from([Tier.DRAM, Tier.SSD])
@@ -52,7 +60,10 @@ class KeepingWorld(NodeWorld):
         event = super().perform(work)
         target = getattr(work, "target", getattr(work, "instance", None))
         if isinstance(target, Instance) and target.tier is Tier.SSD:
-            if isinstance(work, VerifyInstance | CloneInstance) and getattr(event, "manifest", b"") == work.manifest:
+            if (
+                isinstance(work, VerifyInstance | CloneInstance)
+                and getattr(event, "manifest", b"") == work.manifest
+            ):
                 self.published[target.copy] = (work.spec, work.manifest)
             elif isinstance(work, ReleaseInstance):
                 self.published.pop(target.copy, None)
@@ -85,7 +96,9 @@ class NodeAgainstDictionary(Told):
 
     def start(self, kept: dict[Any, bytes], published: dict[CopyId, tuple[Spec, bytes]]) -> None:
         self.boots += 1
-        self.world = KeepingWorld(config_of(dram=10, ssd=8, fetch_chunk=2, fetches_bytes_max=50), f"b{self.boots}")
+        self.world = KeepingWorld(
+            config_of(dram=10, ssd=8, fetch_chunk=2, fetches_bytes_max=50), f"b{self.boots}"
+        )
         self.world.bytes, self.world.published = kept, published
         self.world.incarnation = self.boots
         for copy, (spec, manifest) in published.items():
@@ -117,7 +130,7 @@ class NodeAgainstDictionary(Told):
     def pick(self, number: int) -> CopyId:
         return list(self.names)[number % len(self.names)]
 
-    # ---- orders --------------------------------------------------------------------------------------------------
+    # ---- orders
 
     @rule(blocks=st.integers(1, 4), tier=LOCAL)
     def reserve(self, blocks: int, tier: Tier) -> None:
@@ -127,12 +140,18 @@ class NodeAgainstDictionary(Told):
 
     @rule(blocks=st.integers(1, 4), tier=LOCAL)
     def put(self, blocks: int, tier: Tier) -> None:
-        """A whole write at once, so that there is something to read, move and lose; other byte work waits on."""
+        """A whole write at once, so that there is something to read, move and lose; other byte work
+        waits on.
+        """
         self.reserve(blocks, tier)
         copy = copy_id(self.copies)
         if self.world.node.state.copies[copy].places:
             self.request_done(write_of(copy, f"content {copy}", range(blocks), self.token()))
-            self.request_done(requests.EndWrite(WRITER, self.token(), copy, manifest_of(f"content {copy}", blocks)))
+            self.request_done(
+                requests.EndWrite(
+                    WRITER, self.token(), copy, manifest_of(f"content {copy}", blocks)
+                )
+            )
 
     @precondition(lambda self: self.wanted())
     @rule(number=PICK)
@@ -152,7 +171,9 @@ class NodeAgainstDictionary(Told):
     @precondition(lambda self: self.world.messages(requests.Read))
     @rule(number=PICK, right=st.integers(0, 9))
     def peer_answers(self, number: int, right: int) -> None:
-        """Any `Read` that was ever sent is answered, perhaps again, once in a while with other bytes."""
+        """Any `Read` that was ever sent is answered, perhaps again, once in a while with other
+        bytes.
+        """
         asks = self.world.messages(requests.Read)
         ask = asks[-1 - number % min(len(asks), 4)]
         name, blocks = self.names[copy_id(ask.copy.revision)]
@@ -161,7 +182,11 @@ class NodeAgainstDictionary(Told):
         given = tuple(checksums_of(name, blocks)[block] for block in ask.blocks)
         data = tuple(content(name, block) for block in ask.blocks)
         sizes = tuple(map(len, data))
-        self.world.step(requests.Blocks(N2, ask.token, ask.copy, ask.blocks, sizes, "crc32", given, Tier.DRAM, data))
+        self.world.step(
+            requests.Blocks(
+                N2, ask.token, ask.copy, ask.blocks, sizes, "crc32", given, Tier.DRAM, data
+            )
+        )
 
     @precondition(lambda self: self.names)
     @rule(number=PICK)
@@ -169,7 +194,11 @@ class NodeAgainstDictionary(Told):
         source, copy = self.pick(number), self.new_copy()
         name, blocks = self.names[source]
         self.objects[copy] = source
-        self.world.order(orders.Spill(copy, spec_of(name, blocks), manifest_of(name, blocks), source, STORE, 20_000))
+        self.world.order(
+            orders.Spill(
+                copy, spec_of(name, blocks), manifest_of(name, blocks), source, STORE, 20_000
+            )
+        )
 
     @precondition(lambda self: self.objects)
     @rule(number=PICK, tier=LOCAL)
@@ -198,9 +227,11 @@ class NodeAgainstDictionary(Told):
         world = self.world
         stale = world.numbers if incarnation == 0 else world.numbers + 5
         body = orders.Free(self.pick(number))
-        world.changes_nothing(orders.Order(0, world.term, world.incarnation + incarnation, stale, body))
+        world.changes_nothing(
+            orders.Order(0, world.term, world.incarnation + incarnation, stale, body)
+        )
 
-    # ---- requests ------------------------------------------------------------------------------------------------
+    # ---- requests
 
     @precondition(lambda self: self.names)
     @rule(number=PICK, wrong=st.integers(0, 9), first=st.integers(0, 1))
@@ -242,7 +273,10 @@ class NodeAgainstDictionary(Told):
         if isinstance(answer, requests.Guarded):
             instance = Instance(answer.copy, answer.tier, answer.slots)
             keys = self.world.keys(instance, self.names[answer.copy][1])
-            self.mapped[answer.guard] = (answer.copy, [(key, self.world.bytes.get(key, b"")) for key in keys])
+            self.mapped[answer.guard] = (
+                answer.copy,
+                [(key, self.world.bytes.get(key, b"")) for key in keys],
+            )
 
     @precondition(lambda self: self.mapped)
     @rule(number=PICK)
@@ -256,7 +290,7 @@ class NodeAgainstDictionary(Told):
         self.mapped.clear()
         self.world.step(events.ProcessExited("process:1/1"))
 
-    # ---- the world -----------------------------------------------------------------------------------------------
+    # ---- the world
 
     @precondition(lambda self: self.world.works)
     @rule(number=PICK)
@@ -289,7 +323,9 @@ class NodeAgainstDictionary(Told):
         for copy in list(self.world.node.state.copies.values()):
             for place in copy.places:
                 keys = self.world.keys(place.instance, 4)
-                if copy.id.revision == number % (self.copies or 1) + 1 and not any(k in watched for k in keys):
+                if copy.id.revision == number % (self.copies or 1) + 1 and not any(
+                    k in watched for k in keys
+                ):
                     self.doubtful[copy.id] = None
                     self.world.scribble(place.instance)
                     if copy.id in self.names:
@@ -315,7 +351,11 @@ class NodeAgainstDictionary(Told):
         world.step(orders.RegisterAgain(0, world.term, world.incarnation))
         world.term += 1
         world.numbers = 0
-        world.step(orders.Registered(0, world.term, world.node.config.name, world.node.boot, world.incarnation, 10_000))
+        world.step(
+            orders.Registered(
+                0, world.term, world.node.config.name, world.node.boot, world.incarnation, 10_000
+            )
+        )
 
     @precondition(lambda self: self.world.node.state.copies)
     @rule(sure=st.integers(0, 3))
@@ -329,7 +369,10 @@ class NodeAgainstDictionary(Told):
     @precondition(lambda self: self.world.node.state.copies)
     @rule(sure=st.integers(0, 3))
     def restart(self, sure: int) -> None:
-        """A new boot: volatile tiers and half-made files are gone. One that is asked to end goes on serving."""
+        """A new boot: volatile tiers and half-made files are gone.
+
+        One that is asked to end goes on serving.
+        """
         if sure == 3:
             self.world.step(events.EndAsked())
         if sure:
@@ -344,11 +387,13 @@ class NodeAgainstDictionary(Told):
             self.doubtful[copy] = None
         self.start(kept, published)
 
-    # ---- what must be true ---------------------------------------------------------------------------------------
+    # ---- what must be true
 
     @invariant()
     def facts_are_true(self) -> None:
-        """A copy that is told to be whole, and was not given up by us meanwhile, is readable from then on."""
+        """A copy that is told to be whole, and was not given up by us meanwhile, is readable from
+        then on.
+        """
         for message in self.world.messages(reports.Report):
             for fact in message.facts:
                 if isinstance(fact, reports.Sealed | reports.CopyDone) and fact.copy in self.names:
@@ -371,13 +416,17 @@ class NodeAgainstDictionary(Told):
         for _, answer in new:
             copy = self.reads.get(answer.token)
             if isinstance(answer, requests.NodeRefused) and copy in self.whole:
-                assert copy in self.doubtful, f"{copy} is whole and wanted, and refused: {answer.refusal}"
+                assert copy in self.doubtful, (
+                    f"{copy} is whole and wanted, and refused: {answer.refusal}"
+                )
 
     @invariant()
     def memory_under_a_guard_stays_as_it_was(self) -> None:
         for copy, seen in self.mapped.values():
             for key, data in seen:
-                assert self.world.bytes.get(key) == data, f"{copy} was changed under a guard at {key}"
+                assert self.world.bytes.get(key) == data, (
+                    f"{copy} was changed under a guard at {key}"
+                )
 
     @invariant()
     def what_the_inventory_calls_verified_can_be_read(self) -> None:

@@ -1,7 +1,8 @@
 """Stores against a dictionary: seeded walks of commits, deletes, faults, crashes, terms and rivals.
 
-A walk knows what must be there. After an unknown outcome either of two things may be, and the walk asks which when the store has
-been opened again. What is given to a store, and what it gives, is spoilt afterwards: nobody may have kept it.
+A walk knows what must be there. After an unknown outcome either of two things may be, and the walk
+asks which when the store has been opened again. What is given to a store, and what it gives, is
+spoilt afterwards: nobody may have kept it.
 """
 
 from __future__ import annotations
@@ -14,21 +15,41 @@ from typing import Any
 
 import pytest
 
-from pinfold.backends.base import MetadataStore, StoreClosed, StoreError, StoreFenced, StoreUncertain, StoreUnfit
+from pinfold.backends.base import (
+    MetadataStore,
+    StoreClosed,
+    StoreError,
+    StoreFenced,
+    StoreUncertain,
+    StoreUnfit,
+)
 from pinfold.backends.metadata.lmdb import LmdbStore
 from pinfold.backends.metadata.memory import Fault
-from pinfold.chaos.simulator.shape import Chance
 from pinfold.core.driver import Outcome
 from pinfold.core.ids import CopyId, Tier
 from pinfold.testing import MemoryStoreKit
-from pinfold.testing.records import DURABLE, INTEGERS, KEYS, KIT_SCHEMA, ORDERED_KEYS, SAMPLES, Small
+from pinfold.testing.records import (
+    DURABLE,
+    INTEGERS,
+    KEYS,
+    KIT_SCHEMA,
+    ORDERED_KEYS,
+    SAMPLES,
+    Small,
+)
 from pinfold.testing.stores import StoreKit, typed
+from pinfold.verify.simulator.config import Chance
 
 STEPS = 120
 NAMED = (CopyId(1, 2, 3), Tier.SSD)
 KINDS = [key for kind in ORDERED_KEYS for key in kind]
 ALL_KEYS = (*KEYS, *KINDS, *NAMED, *range(8), *range(8))
-UNFIT: tuple[Any, ...] = (("small", 1, Small(2**70)), ("nowhere", 1, Small(1)), ("small", 1.5, Small(1)), ("facts", 1, [1]))
+UNFIT: tuple[Any, ...] = (
+    ("small", 1, Small(2**70)),
+    ("nowhere", 1, Small(1)),
+    ("small", 1.5, Small(1)),
+    ("facts", 1, [1]),
+)
 
 
 class LmdbKit(StoreKit):
@@ -50,7 +71,9 @@ class LmdbKit(StoreKit):
 
 
 class Walk:
-    """One store and what must be in it. `with_faults`: the kit can inject them, and send a rival."""
+    """One store and what must be in it. `with_faults`: the kit can inject them, and send a
+    rival.
+    """
 
     def __init__(self, seed: int, kit: StoreKit, with_faults: bool) -> None:
         self.chance = Chance(seed)
@@ -61,7 +84,7 @@ class Walk:
         self.term = 0
         self.tables: dict[str, dict[Any, Any]] = {table: {} for table in KIT_SCHEMA}
 
-    # ---- what is committed -----------------------------------------------------------------------------------
+    # ---- what is committed
 
     def record(self, table: str) -> Any:
         pick = self.chance.pick
@@ -89,7 +112,7 @@ class Walk:
                 after[table][plain(key)] = deepcopy(record)
         return after
 
-    # ---- steps -----------------------------------------------------------------------------------------------
+    # ---- steps
 
     def commit(self) -> None:
         writes = self.writes(300 if self.chance.below(15) == 0 else self.chance.below(7))
@@ -130,7 +153,9 @@ class Walk:
             assert len(keys) == len(wanted[table])
             for kind in (str, bytes, int, tuple):
                 mine = [key for key in keys if type(key) is kind]
-                assert mine == sorted(mine, key=lambda key: key.encode() if isinstance(key, str) else key), table
+                assert mine == sorted(
+                    mine, key=lambda key: key.encode() if isinstance(key, str) else key
+                ), table
 
     def again(self, how: Callable[[MetadataStore], MetadataStore]) -> None:
         self.store = how(self.store)
@@ -152,7 +177,11 @@ class Walk:
 
     def closed(self) -> None:
         self.store.close()
-        for call in (self.store.load, lambda: self.store.commit(self.writes(1)), lambda: self.store.fence(self.term + 1)):
+        for call in (
+            self.store.load,
+            lambda: self.store.commit(self.writes(1)),
+            lambda: self.store.fence(self.term + 1),
+        ):
             with pytest.raises(StoreClosed):
                 call()
         self.again(self.kit.reopen)
@@ -169,7 +198,10 @@ class Walk:
     def fault(self) -> None:
         fault = self.chance.pick(list(Fault))
         self.kit.inject(self.store, fault)
-        writes = [*self.writes(self.chance.pick((0, 4, 4, 300))), ("small", "always", Small(self.chance.below(1 << 40)))]
+        writes = [
+            *self.writes(self.chance.pick((0, 4, 4, 300))),
+            ("small", "always", Small(self.chance.below(1 << 40))),
+        ]
         after = self.applied(writes)
         outcome = self.store.commit(writes)
         assert isinstance(self.store.failure, StoreError)
@@ -189,8 +221,17 @@ class Walk:
         self.again(self.kit.reopen)
 
     def step(self) -> None:
-        steps: list[Callable[[], None]] = [self.commit] * 6 + [self.look, self.look_along, self.is_unfit]
-        steps += [lambda: self.again(self.kit.reopen), lambda: self.again(self.kit.crash), self.claim, self.closed]
+        steps: list[Callable[[], None]] = [self.commit] * 6 + [
+            self.look,
+            self.look_along,
+            self.is_unfit,
+        ]
+        steps += [
+            lambda: self.again(self.kit.reopen),
+            lambda: self.again(self.kit.crash),
+            self.claim,
+            self.closed,
+        ]
         if self.with_faults:
             steps += [self.rival, self.fault, self.fault]
         try:
@@ -200,7 +241,9 @@ class Walk:
 
 
 def plain(key: Any) -> tuple[str, Any]:
-    """A key as it must come back: what is made from one of the four types comes back as that type."""
+    """A key as it must come back: what is made from one of the four types comes back as that
+    type.
+    """
     kind = next(kind for kind in (str, bytes, int, tuple) if isinstance(key, kind))
     return kind.__name__, kind(key)
 

@@ -1,7 +1,9 @@
-"""Tiers against a dictionary: seeded walks of writes, seals, reads, releases, damage, restarts and power losses.
+"""Tiers against a dictionary: seeded walks of writes, seals, reads, releases, damage, restarts and
+power losses.
 
-A walk knows which bytes of which instance were written, sealed, damaged or let go. Buffers that it gave are spoilt afterwards,
-and those that it was given are looked at again at the end. Some steps are done in another thread.
+A walk knows which bytes of which instance were written, sealed, damaged or let go. Buffers that it
+gave are spoilt afterwards, and those that it was given are looked at again at the end. Some steps
+are done in another thread.
 """
 
 from __future__ import annotations
@@ -16,12 +18,12 @@ from attrs import define, field
 
 from pinfold.backends.checksums import checksums
 from pinfold.backends.tier import ByteTier, TierCorrupt, TierError, TierFull, TierLost, TierRefused
-from pinfold.chaos.simulator.shape import Chance
 from pinfold.core.effects import Instance
-from pinfold.testing.bad_tiers import MemoryTierKit, SsdTierKit
 from pinfold.testing.disk import RecordingFiles, crash_images
+from pinfold.testing.faulty_tiers import MemoryTierKit, SsdTierKit
 from pinfold.testing.samples import Sample
 from pinfold.testing.tiers import TierConformance
+from pinfold.verify.simulator.config import Chance
 
 STEPS = 160
 COPIES = range(1, 7)
@@ -31,7 +33,10 @@ STRANGER = "README"
 
 @define
 class Kept:
-    """One instance: its blocks as they were written, and what became of them. `damaged`: blocks of which a bit was turned."""
+    """One instance: its blocks as they were written, and what became of them.
+
+    `damaged`: blocks of which a bit was turned.
+    """
 
     sample: Sample
     blocks: dict[int, bytes] = field(factory=dict)
@@ -53,7 +58,7 @@ class Walk:
         if self.on_disk:
             (kit.folder / "tier" / STRANGER).write_text("not ours")
 
-    # ---- names and bytes -------------------------------------------------------------------------------------
+    # ---- names and bytes
 
     def sample(self, number: int) -> Sample:
         """Copy `number`; with slots that no other has, where the tier has slots."""
@@ -61,7 +66,9 @@ class Walk:
         free = [slot for slot in range(self.kit.slots) if slot not in taken]
         at = self.chance.below(max(1, len(free) - BLOCKS))
         sizes = (100, 50, 0, 70) if number % 2 else ()
-        return self.kit.sample(number, sizes, slots=tuple([(slot, 1) for slot in free[at : at + BLOCKS]]))
+        return self.kit.sample(
+            number, sizes, slots=tuple([(slot, 1) for slot in free[at : at + BLOCKS]])
+        )
 
     def any(self) -> Kept | None:
         return self.chance.pick(list(self.kept.values())) if self.kept else None
@@ -69,21 +76,30 @@ class Walk:
     def some_blocks(self) -> tuple[int, ...]:
         return tuple(self.chance.below(BLOCKS) for _ in range(self.chance.below(BLOCKS + 2)))
 
-    # ---- steps -----------------------------------------------------------------------------------------------
+    # ---- steps
 
     def write(self) -> None:
         number = self.chance.pick(COPIES)
         one = self.kept.get(number) or Kept(self.sample(number))
         blocks = tuple(dict.fromkeys(self.some_blocks()))
         good = self.chance.below(4) > 0
-        data = [one.sample.data[block] if good else bytes(len(one.sample.data[block])) for block in blocks]
+        data = [
+            one.sample.data[block] if good else bytes(len(one.sample.data[block]))
+            for block in blocks
+        ]
         sums = [one.sample.checksums[block] for block in blocks]
         if not good and self.chance.below(2):
             sums = list(checksums(self.kit.checksum, data))
         lent = tuple(bytearray(each) for each in data)
         if one.sealed:
             with pytest.raises(TierError):
-                self.tier.write(one.sample.instance, one.sample.spec, blocks or (0,), tuple(sums) or (0,), lent or (b"",))
+                self.tier.write(
+                    one.sample.instance,
+                    one.sample.spec,
+                    blocks or (0,),
+                    tuple(sums) or (0,),
+                    lent or (b"",),
+                )
             return
         if not blocks:
             return
@@ -107,7 +123,12 @@ class Walk:
         if one is None or one.sealed:
             return
         sample, data = one.sample, one.sample.data[0]
-        for blocks, buffers in (((0,), (data + b"x",)), ((0,), (data[:-1],)), ((BLOCKS,), (data,)), ((0,), ())):
+        for blocks, buffers in (
+            ((0,), (data + b"x",)),
+            ((0,), (data[:-1],)),
+            ((BLOCKS,), (data,)),
+            ((0,), ()),
+        ):
             with pytest.raises(TierRefused):
                 self.tier.write(sample.instance, sample.spec, blocks, sample.checksums[:1], buffers)
 
@@ -118,7 +139,9 @@ class Walk:
         sample = one.sample
         right = self.chance.below(4) > 0
         manifest = sample.manifest if right else bytes(reversed(sample.manifest))
-        intact = not one.damaged and all(one.blocks.get(block) == sample.data[block] for block in range(BLOCKS))
+        intact = not one.damaged and all(
+            one.blocks.get(block) == sample.data[block] for block in range(BLOCKS)
+        )
         if len(one.blocks) < BLOCKS:
             with pytest.raises(TierLost):
                 self.tier.verify(sample.instance, sample.spec, manifest)
@@ -156,7 +179,9 @@ class Walk:
             self.tier.load(sample.instance, sample.spec, (0,))
 
     def release_late(self) -> None:
-        """Once more, what was released: by its own slots, so that a newer instance does not notice."""
+        """Once more, what was released: by its own slots, so that a newer instance does not
+        notice.
+        """
         held = [one.sample.instance for one in self.kept.values()]
         for sample in self.gone[-3:]:
             if sample.instance not in held:
@@ -174,7 +199,11 @@ class Walk:
     def tell(self) -> None:
         found = [each.copy.revision for each in self.tier.scan().found]
         looks = self.on_disk  # a scan of files reads them; one of memory tells what is known of it
-        assert found == [number for number, one in sorted(self.kept.items()) if one.sealed and not (looks and one.damaged)]
+        assert found == [
+            number
+            for number, one in sorted(self.kept.items())
+            if one.sealed and not (looks and one.damaged)
+        ]
         assert [copy.revision for copy in self.tier.copies()] == sorted(self.kept)
         if self.on_disk:
             assert (self.kit.folder / "tier" / STRANGER).read_text() == "not ours"
@@ -185,16 +214,33 @@ class Walk:
             with pytest.raises(TierRefused):
                 self.kit.open_tier()
         self.tier.close()
-        for call in (self.tier.scan, self.tier.copies, lambda: self.tier.release(Instance(self.sample(1).copy, self.kit.tier))):
+        for call in (
+            self.tier.scan,
+            self.tier.copies,
+            lambda: self.tier.release(Instance(self.sample(1).copy, self.kit.tier)),
+        ):
             with pytest.raises(TierRefused):
                 call()
         self.tier = self.kit.fresh()
-        self.kept = {number: one for number, one in self.kept.items() if self.on_disk and one.sealed}
+        self.kept = {
+            number: one for number, one in self.kept.items() if self.on_disk and one.sealed
+        }
         self.tell()
 
     def step(self) -> None:
-        steps: list[Callable[[], None]] = [self.write] * 5 + [self.put] * 3 + [self.verify] * 3 + [self.load] * 4
-        steps += [self.release, self.release_late, self.damage, self.damage, self.damage, self.tell, self.tell, self.malformed]
+        steps: list[Callable[[], None]] = (
+            [self.write] * 5 + [self.put] * 3 + [self.verify] * 3 + [self.load] * 4
+        )
+        steps += [
+            self.release,
+            self.release_late,
+            self.damage,
+            self.damage,
+            self.damage,
+            self.tell,
+            self.tell,
+            self.malformed,
+        ]
         if self.chance.below(40) == 0:
             self.again()
         step = self.chance.pick(steps)
@@ -205,7 +251,9 @@ class Walk:
             else:
                 step()
         except TierError as error:
-            raise AssertionError(f"a good tier does what {step.__name__} asks of it: {error}") from error
+            raise AssertionError(
+                f"a good tier does what {step.__name__} asks of it: {error}"
+            ) from error
 
 
 @contextmanager
@@ -252,7 +300,9 @@ def test_a_tier_that_is_full_has_room_for_as_much_as_before(kit: type[TierConfor
 
 @pytest.mark.parametrize("seed", range(2))
 def test_after_a_power_loss_what_was_sealed_is_there_and_nothing_else(seed: int) -> None:
-    """Copies are written, sealed and released in any order; the power fails at points all along it."""
+    """Copies are written, sealed and released in any order; the power fails at points all along
+    it.
+    """
     chance = Chance(seed)
     with opened(SsdTierKit) as case:
         assert isinstance(case, SsdTierKit)
@@ -269,7 +319,9 @@ def test_after_a_power_loss_what_was_sealed_is_there_and_nothing_else(seed: int)
             else:
                 case.write(tier, samples[number])
                 if chance.below(4):
-                    tier.verify(samples[number].instance, samples[number].spec, samples[number].manifest)
+                    tier.verify(
+                        samples[number].instance, samples[number].spec, samples[number].manifest
+                    )
                     files.mark(f"+{number}")
                     sealed.add(number)
                 else:

@@ -1,7 +1,9 @@
-"""Work in processes of their own: each is forked from one that has imported everything, so that it costs only what it does.
+"""Work in processes of their own: each is forked from one that has imported everything, so that it
+costs only what it does.
 
-The parent has one thread. A child gets a limit of processor time from the kernel and one of real time from its parent, which ends
-the child's own process group by its number. What a child says is lines of JSON on a pipe.
+The parent has one thread. A child gets a limit of processor time from the kernel and one of real
+time from its parent, which ends the child's own process group by its number. What a child says is
+lines of JSON on a pipe.
 """
 
 from __future__ import annotations
@@ -21,7 +23,9 @@ from attrs import define, field
 
 Say = Callable[[Any], None]
 WALL = 6.0
-"""Real seconds per processor second that a child may take: it waits for sockets and processes, and others want the cores too."""
+"""Real seconds per processor second that a child may take: it waits for sockets and processes, and
+others want the cores too.
+"""
 GRACE_S = 15.0
 
 
@@ -139,5 +143,11 @@ def _end(child: _Child) -> Done:
     ended = ""
     if os.WIFSIGNALED(status):
         number = os.WTERMSIG(status)
-        ended = "out of time" if child.killed or number in (signal.SIGXCPU, signal.SIGKILL) else f"signal {number}"
-    return Done(child.job.key, said, ended, usage.ru_utime + usage.ru_stime, time.monotonic() - child.begun)
+        ended = (
+            "out of time"
+            if child.killed or number in (signal.SIGXCPU, signal.SIGKILL)
+            else f"signal {number}"
+        )
+    return Done(
+        child.job.key, said, ended, usage.ru_utime + usage.ru_stime, time.monotonic() - child.begun
+    )

@@ -97,11 +97,13 @@ MADE_FOR: dict[str, str] = {
     "C89": "test_a_handle_is_of_no_use_in_a_forked_child",
     "C100 b": "test_a_block_takes_as_many_slots_as_it_needs",
 }
-"""Unit tests that state by themselves what a fault of a case breaks: the first words of their names."""
+"""Unit tests that state by themselves what a fault of a case breaks: the first words of their
+names.
+"""
 
 
 def from_cases() -> list[Mutant]:
-    """All of them but those that are written down in `pinfold.chaos.faults`."""
+    """All of them but those that are written down in `pinfold.verify.mutants`."""
     return [
         Mutant(
             name_of(one.switch),

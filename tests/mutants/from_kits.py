@@ -1,4 +1,6 @@
-"""The known-bad stores and tiers of the conformance kits, in the place of the good ones of their kind."""
+"""The known-bad stores and tiers of the conformance kits, in the place of the good ones of their
+kind.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,7 @@ from pinfold.backends.metadata.memory import MemoryStore
 from pinfold.backends.tiers.memory_tier import MemoryTier
 from pinfold.backends.tiers.ssd import SsdTier
 from pinfold.testing import BAD_STORES, MemoryStoreKit
-from pinfold.testing.bad_tiers import BAD_TIERS, BadTier, MemoryTierKit, SsdTierKit
+from pinfold.testing.faulty_tiers import BAD_TIERS, BadTier, MemoryTierKit, SsdTierKit
 from tests.cases.switches import everywhere
 from tests.mutants.record import Mutant
 
@@ -45,12 +47,19 @@ def line(kind: type) -> str:
 def from_stores() -> list[Mutant]:
     return [
         Mutant(
-            f"store {bad.__name__}", "store", "rule 10, DUR-1", line(bad),
+            f"store {bad.__name__}",
+            "store",
+            "rule 10, DUR-1",
+            line(bad),
             lambda bad=bad: instead(MemoryStore, bad),  # type: ignore[misc]
-            tests=(f"TestMemoryStore::{bad.seen_by[0]}", "test_store_model.py::test_the_store_in_memory", "::test_whoever_scans"),
+            tests=(
+                f"TestMemoryStore::{bad.seen_by[0]}",
+                "test_store_model.py::test_the_store_in_memory",
+                "::test_whoever_scans",
+            ),
         )
         for bad in BAD_STORES
-    ]  # fmt: skip
+    ]
 
 
 def from_tiers() -> list[Mutant]:
@@ -62,8 +71,17 @@ def made_of(bad: BadTier) -> Mutant:
     good: type = MemoryTier if in_memory else SsdTier
     walk = "test_tier_model.py::test_a_tier" if in_memory else "SsdTierKit]"
     tests = (
-        f"{'TestMemoryTier' if in_memory else 'TestSsdTier'}::{bad.test}", walk, "test_tier_model.py::test_after",
+        f"{'TestMemoryTier' if in_memory else 'TestSsdTier'}::{bad.test}",
+        walk,
+        "test_tier_model.py::test_after",
         *(() if in_memory else ("test_node_process.py",)),
-    )  # fmt: skip
+    )
     breaks = "rule 4, BYTES-1" if in_memory else "rule 9, BYTES-1, DUR-1"
-    return Mutant(f"tier {bad.tier.__name__}", "tier", breaks, line(bad.tier), lambda: instead(good, bad.tier), tests=tests)
+    return Mutant(
+        f"tier {bad.tier.__name__}",
+        "tier",
+        breaks,
+        line(bad.tier),
+        lambda: instead(good, bad.tier),
+        tests=tests,
+    )

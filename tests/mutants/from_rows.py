@@ -1,6 +1,7 @@
 """The faulty rows that the proofs must refute, put into the table that runs.
 
-As canaries (`proofs/canaries.py`) they show that a proof can fail; here they are faults like any other, for all checks to find.
+As canaries (`proofs/canaries.py`) they show that a proof can fail; here they are faults like any
+other, for all checks to find.
 """
 
 from __future__ import annotations
@@ -8,20 +9,38 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from pinfold.chaos.faults.planting import Planting
-from pinfold.core.directory.table import On
+from pinfold.core.directory.records.table import On
+from pinfold.verify.mutants.patching import Planting
 from proofs.canaries import BY_NAME, CANARIES, Canary
 from tests.mutants.record import Mutant
 
 FAMILY: dict[On, str] = {
-    On.CREATE: "writing", On.SEALED: "writing", On.PIN: "holds", On.REF: "holds", On.MOVE: "move", On.ADOPT: "move",
-    On.COPY_DONE: "move", On.ENDED: "move", On.LEAVE: "holds", On.EVICT: "holds", On.DUE: "move", On.GONE: "lapse and return",
-    On.LAPSE: "lapse and return", On.RETURN: "lapse and return", On.REPLICATE: "move", On.DROP_REPLICA: "holds",
-    On.DELETE: "writing", On.FOUND: "restore",
-}  # fmt: skip
+    On.CREATE: "writing",
+    On.SEALED: "writing",
+    On.PIN: "holds",
+    On.REF: "holds",
+    On.MOVE: "move",
+    On.ADOPT: "move",
+    On.COPY_DONE: "move",
+    On.ENDED: "move",
+    On.LEAVE: "holds",
+    On.EVICT: "holds",
+    On.DUE: "move",
+    On.GONE: "lapse and return",
+    On.LAPSE: "lapse and return",
+    On.RETURN: "lapse and return",
+    On.REPLICATE: "move",
+    On.DROP_REPLICA: "holds",
+    On.DELETE: "writing",
+    On.FOUND: "restore",
+}
 RULE: dict[str, str] = {
-    "writing": "rule 3", "holds": "rule 2", "move": "rule 4", "lapse and return": "rule 9", "restore": "rule 10",
-}  # fmt: skip
+    "writing": "rule 3",
+    "holds": "rule 2",
+    "move": "rule 4",
+    "lapse and return": "rule 9",
+    "restore": "rule 10",
+}
 
 
 def name_of(canary: Canary) -> str:
@@ -45,5 +64,9 @@ def from_rows() -> list[Mutant]:
         family = FAMILY[canary.row.on]
         what = f"a faulty {canary.row.name} transition"
         breaks = f"{RULE[family]}, {canary.breaks}"
-        made.append(Mutant(name_of(canary), family, breaks, what, lambda canary=canary: in_the_table(canary)))  # type: ignore[misc]
+        made.append(
+            Mutant(
+                name_of(canary), family, breaks, what, lambda canary=canary: in_the_table(canary)
+            )
+        )  # type: ignore[misc]
     return made

@@ -1,4 +1,6 @@
-"""The cells: each mutant under each check, in a process of its own; and the verdict on all of them."""
+"""The cells: each mutant under each check, in a process of its own; and the verdict on all of
+them.
+"""
 
 from __future__ import annotations
 
@@ -8,13 +10,13 @@ from typing import Any
 
 from attrs import asdict, define, evolve, field
 
-from tests.mutants.blind import blind
+from tests.mutants.baseline import Survey
 from tests.mutants.checks import Check
-from tests.mutants.deaths import SHARED, Death, pair_of
 from tests.mutants.forked import Done, Job, Say
+from tests.mutants.kills import SHARED, Death, pair_of
 from tests.mutants.reach import replaced_by
 from tests.mutants.record import Mutant
-from tests.mutants.survey import Survey
+from tests.mutants.without_invariants import blind
 
 SECOND_LOOK = 12
 """So many more points at most, to find another oracle than one that all checks share."""
@@ -24,7 +26,10 @@ AGAIN = 4.0
 
 @define
 class Cell:
-    """`of`: the points that can see the fault; `tried` of them were run. `ended`: why not more, "" if nothing was in the way."""
+    """`of`: the points that can see the fault; `tried` of them were run.
+
+    `ended`: why not more, "" if nothing was in the way.
+    """
 
     mutant: str
     check: str
@@ -43,7 +48,9 @@ class Cell:
 
     @property
     def word(self) -> str:
-        """What the matrix shows: processor seconds until death; `-`: can't see it; `~`: alive as far as the limit went."""
+        """What the matrix shows: processor seconds until death; `-`: can't see it; `~`: alive as
+        far as the limit went.
+        """
         if self.deaths:
             return f"{self.deaths[0].seconds:.1f}"
         if not self.of:
@@ -51,27 +58,48 @@ class Cell:
         return "~" if self.ended else "alive"
 
 
-def points_of(mutant: Mutant, check: Check, found: Survey, names: set[str], known: list[Death]) -> list[str]:
-    """The points that run code which the mutant replaces (`names`): known killers and its own first, then the quickest."""
+def points_of(
+    mutant: Mutant, check: Check, found: Survey, names: set[str], known: list[Death]
+) -> list[str]:
+    """The points that run code which the mutant replaces (`names`): known killers and its own
+    first, then the quickest.
+    """
     listed = check.of(mutant)
     surveyed = found.points.get(check.name, {})
     if not check.traced or not surveyed:
         mine = [death.point for death in known if death.point in listed]
         return list(dict.fromkeys([*mine, *listed]))
-    first = [point for point in (*(death.point for death in known), *check.first(mutant)) if point in surveyed]
+    first = [
+        point
+        for point in (*(death.point for death in known), *check.first(mutant))
+        if point in surveyed
+    ]
     numbers = found.numbers(names)
-    rest = [point for point in listed if point in surveyed and (not names or surveyed[point].runs & numbers)]
+    rest = [
+        point
+        for point in listed
+        if point in surveyed and (not names or surveyed[point].runs & numbers)
+    ]
     return list(dict.fromkeys([*first, *sorted(rest, key=lambda point: surveyed[point].seconds)]))
 
 
 def jobs(
-    mutants: list[Mutant], checks: list[Check], found: Survey, have: Callable[[str, str], bool], limit_s: float,
-    blank: Callable[[Cell], None], killers: dict[str, list[Death]],
-) -> Iterator[Job]:  # fmt: skip
-    """The cells that are not there yet; those with nothing to try are `blank`. A known killer has the time to kill again."""
+    mutants: list[Mutant],
+    checks: list[Check],
+    found: Survey,
+    have: Callable[[str, str], bool],
+    limit_s: float,
+    blank: Callable[[Cell], None],
+    killers: dict[str, list[Death]],
+) -> Iterator[Job]:
+    """The cells that are not there yet; those with nothing to try are `blank`.
+
+    A known killer has the time to kill again.
+    """
     for mutant in mutants:
         missing = [check for check in checks if not have(mutant.name, check.name)]
-        missing.sort(key=lambda check: not list(check.first(mutant)))  # those that have something made for it go first
+        # Those that have something made for it go first.
+        missing.sort(key=lambda check: not list(check.first(mutant)))
         names = replaced_by(mutant) if missing else set()
         for check in missing:
             if have(mutant.name, check.name):
@@ -80,14 +108,20 @@ def jobs(
             points = points_of(mutant, check, found, names, known)
             if points:
                 cpu_s = max([check.seconds or limit_s, *(death.seconds * AGAIN for death in known)])
-                yield Job((mutant.name, check.name, len(points)), work(mutant, check, points, cpu_s), cpu_s * 1.5 + 10)
+                yield Job(
+                    (mutant.name, check.name, len(points)),
+                    work(mutant, check, points, cpu_s),
+                    cpu_s * 1.5 + 10,
+                )
             else:
                 blank(Cell(mutant.name, check.name))
 
 
 def work(mutant: Mutant, check: Check, points: list[str], cpu_s: float) -> Callable[[Say], None]:
-    """In the child: from point to point until it is dead by an oracle of the check's own, or time is up. The fault is planted
-    anew at each: one that remembers what it has seen must not be found out by what it remembers of another point."""
+    """In the child: from point to point until it is dead by an oracle of the check's own, or time
+    is up. The fault is planted anew at each: one that remembers what it has seen must not be found
+    out by what it remembers of another point.
+    """
 
     def planted(point: str) -> Death | None:
         with mutant.plant():
@@ -107,7 +141,11 @@ def work(mutant: Mutant, check: Check, points: list[str], cpu_s: float) -> Calla
                 with blind():
                     seen = planted(point)
                 if seen is not None and seen.oracle not in SHARED:
-                    say(evolve(seen, seconds=round(time.process_time() - begun, 3), blind=True).as_dict())
+                    say(
+                        evolve(
+                            seen, seconds=round(time.process_time() - begun, 3), blind=True
+                        ).as_dict()
+                    )
                     return
                 more = min(more, SECOND_LOOK)
             more -= 1
@@ -136,7 +174,7 @@ def cell_of(done: Done) -> Cell:
     return cell
 
 
-# ---- the verdict ---------------------------------------------------------------------------------------------
+# ---- the verdict
 
 
 @define

@@ -7,7 +7,9 @@ from typing import Any
 import pytest
 
 from pinfold.core import client
-from pinfold.core.directory import Directory, ledger, pinning, sessions
+from pinfold.core.directory import Directory
+from pinfold.core.directory.handlers import pinning, sessions
+from pinfold.core.directory.records import ledger
 from pinfold.core.evolve import evolve
 from pinfold.loops.directory import DirectoryLoop
 from tests.cases.switches import wrapped, wrapped_method
@@ -59,7 +61,9 @@ def refusals_leave_a_trace(patch: pytest.MonkeyPatch) -> None:
 
 
 def old_answers_are_used(patch: pytest.MonkeyPatch) -> None:
-    """A replaced directory does not look whether it still leads, and clients use each answer, however old it is."""
+    """A replaced directory does not look whether it still leads, and clients use each answer,
+    however old it is.
+    """
 
     def told(whole: Any, turn: Any, event: Any) -> Any:
         state = turn.state
@@ -80,11 +84,36 @@ MADE_FOR: dict[Switch, tuple[str, ...]] = {
 """What the names of tests contain that were made for one of these."""
 
 LISTED: tuple[tuple[Switch, str, str, str], ...] = (
-    (clocks_jump, "lapse and return", "rule 10, why 22, HOLD-2", "a pause of the directory counts in full"),
-    (moves_never_back_off, "move", "rule 14, why 21, LIVE-1", "moves of one group follow each other at once"),
-    (windows_have_no_end, "exactly-once", "rule 13, rule 1, why 14", "numbers far ahead of the lowest are taken"),
-    (refusals_leave_a_trace, "exactly-once", "rule 1, REFUSE-1", "a refused command counts as a use of its group"),
-    (old_answers_are_used, "client", "rule 5, why 10, LIN-1, ROUTE-1", "an answer is used however old it is"),
+    (
+        clocks_jump,
+        "lapse and return",
+        "rule 10, why 22, HOLD-2",
+        "a pause of the directory counts in full",
+    ),
+    (
+        moves_never_back_off,
+        "move",
+        "rule 14, why 21, LIVE-1",
+        "moves of one group follow each other at once",
+    ),
+    (
+        windows_have_no_end,
+        "exactly-once",
+        "rule 13, rule 1, why 14",
+        "numbers far ahead of the lowest are taken",
+    ),
+    (
+        refusals_leave_a_trace,
+        "exactly-once",
+        "rule 1, REFUSE-1",
+        "a refused command counts as a use of its group",
+    ),
+    (
+        old_answers_are_used,
+        "client",
+        "rule 5, why 10, LIN-1, ROUTE-1",
+        "an answer is used however old it is",
+    ),
 )
 
 

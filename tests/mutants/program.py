@@ -1,4 +1,6 @@
-"""What `python -m tests.mutants` does: pytest collects the tests, and in its place the matrix is run."""
+"""What `python -m tests.mutants` does: pytest collects the tests, and in its place the matrix is
+run.
+"""
 
 from __future__ import annotations
 
@@ -13,20 +15,31 @@ import pytest
 from attrs import define
 
 from tests.mutants import fast, report
+from tests.mutants.baseline import Survey, survey
 from tests.mutants.checks import Check, checks
-from tests.mutants.deaths import ROOT, Death, pair_of
 from tests.mutants.forked import run_all
+from tests.mutants.kills import ROOT, Death, pair_of
 from tests.mutants.matrix import Cell, cell_of, jobs, judge
 from tests.mutants.record import Mutant
 from tests.mutants.registry import mutants
-from tests.mutants.survey import Survey, survey
 from tests.mutants.tests_run import TestPoints
 
 KEPT = ROOT / "build" / "mutants"
 OPTIONS = (
-    "-s", "-p", "no:terminal", "-p", "no:cacheprovider", "-o", "timeout=0", "-p", "no:xdist", "-m", "not nightly",
-    "--rootdir", str(ROOT),
-)  # fmt: skip
+    "-s",
+    "-p",
+    "no:terminal",
+    "-p",
+    "no:cacheprovider",
+    "-o",
+    "timeout=0",
+    "-p",
+    "no:xdist",
+    "-m",
+    "not nightly",
+    "--rootdir",
+    str(ROOT),
+)
 
 
 @define(frozen=True)
@@ -75,13 +88,17 @@ def program(given: Given) -> int:
     if unknown:
         tell(f"no mutant is named {unknown[0]}; these are: {', '.join(mutants())}")
         return 2
-    chosen = [mutant for name, mutant in mutants().items() if not given.mutant or name in given.mutant]
+    chosen = [
+        mutant for name, mutant in mutants().items() if not given.mutant or name in given.mutant
+    ]
     if given.deep:
         instead = Instead(lambda tests: deep(given, chosen, tests))
         files: Iterable[str] = ["tests"]
     else:
         named = commit() if given.write and not given.mutant else ""
-        instead = Instead(lambda tests: fast.run(chosen, checks(tests), given.jobs, given.json, tell, named))
+        instead = Instead(
+            lambda tests: fast.run(chosen, checks(tests), given.jobs, given.json, tell, named)
+        )
         files = fast.files(chosen)
     ended = pytest.main([*OPTIONS, *(str(ROOT / file) for file in files)], plugins=[instead])
     if instead.code == 2:
@@ -89,11 +106,13 @@ def program(given: Given) -> int:
     return instead.code
 
 
-# ---- the deep tier -------------------------------------------------------------------------------------------
+# ---- the deep tier
 
 
 def deep(given: Given, chosen: list[Mutant], tests: TestPoints) -> int:
-    listed = [check for name, check in checks(tests).items() if not given.check or name in given.check]
+    listed = [
+        check for name, check in checks(tests).items() if not given.check or name in given.check
+    ]
     KEPT.mkdir(parents=True, exist_ok=True)
     if given.fresh:
         for path in KEPT.glob("*.json*"):
@@ -106,7 +125,9 @@ def deep(given: Given, chosen: list[Mutant], tests: TestPoints) -> int:
     names = {check.name for check in listed}
     cells = [cell for cell in cells if cell.check in names]
     verdict = judge(chosen, [check.name for check in listed], cells, found.died)
-    told = report.Told(chosen, listed, cells, verdict, found, time.monotonic() - begun, commit(), given.seconds)
+    told = report.Told(
+        chosen, listed, cells, verdict, found, time.monotonic() - begun, commit(), given.seconds
+    )
     if given.write:
         fast.write(verdict, mutants())
         if not (given.mutant or given.check or given.pairs):
@@ -121,10 +142,14 @@ def deep(given: Given, chosen: list[Mutant], tests: TestPoints) -> int:
 def _surveyed(listed: list[Check], parallel: int, extend: bool) -> Survey:
     path = KEPT / "survey.json"
     known = Survey.load(path) if path.exists() else Survey()
-    known.died = [line for line in known.died if not any(line.startswith(check.name) for check in listed)]
+    known.died = [
+        line for line in known.died if not any(line.startswith(check.name) for check in listed)
+    ]
     for check in listed:
         kept = known.points.get(check.name, {})
-        known.points[check.name] = {point: one for point, one in kept.items() if point in set(check.points)}
+        known.points[check.name] = {
+            point: one for point, one in kept.items() if point in set(check.points)
+        }
     if not extend:
         return known
     return survey([check for check in listed if check.traced], parallel, tell, known, path)
@@ -137,11 +162,19 @@ def _celled(given: Given, chosen: list[Mutant], listed: list[Check], found: Surv
     wanted = len(names) * len(listed)
 
     def have(mutant: str, check: str) -> bool:
-        if given.pairs and pair_of([death for one in listed for death in deaths(cells.get((mutant, one.name)))]) is not None:
+        if (
+            given.pairs
+            and pair_of(
+                [death for one in listed for death in deaths(cells.get((mutant, one.name)))]
+            )
+            is not None
+        ):
             return True
         return (mutant, check) in cells
 
-    at = sum(1 for mutant, check in cells if mutant in names and check in {one.name for one in listed})
+    at = sum(
+        1 for mutant, check in cells if mutant in names and check in {one.name for one in listed}
+    )
     with path.open("a") as file:
 
         def keep(cell: Cell) -> None:
@@ -151,9 +184,14 @@ def _celled(given: Given, chosen: list[Mutant], listed: list[Check], found: Surv
             file.flush()
             at += 1
             if cell.of:
-                tell(f"[{at}/{wanted}] {cell.mutant} x {cell.check}: {cell.word} {cell.deaths[0].said if cell.deaths else ''}")
+                tell(
+                    f"[{at}/{wanted}] {cell.mutant} x {cell.check}: {cell.word} "
+                    f"{cell.deaths[0].said if cell.deaths else ''}"
+                )
 
-        for done in run_all(jobs(chosen, listed, found, have, given.seconds, keep, fast.known()), given.jobs):
+        for done in run_all(
+            jobs(chosen, listed, found, have, given.seconds, keep, fast.known()), given.jobs
+        ):
             keep(cell_of(done))
     return [cell for (mutant, _), cell in cells.items() if mutant in names]
 
@@ -175,5 +213,11 @@ def read(path: Path) -> dict[tuple[str, str], Cell]:
 
 
 def commit() -> str:
-    done = subprocess.run(["git", "rev-parse", "--short", "HEAD"], cwd=ROOT, capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        ["git", "rev-parse", "--short", "HEAD"],
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
     return done.stdout.strip() or "none"

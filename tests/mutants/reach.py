@@ -1,4 +1,5 @@
-"""Which code a point runs, and which code a mutant replaces: where they don't meet, the point can't see the fault.
+"""Which code a point runs, and which code a mutant replaces: where they don't meet, the point can't
+see the fault.
 
 A fault that this can't place (it changes another library) is taken to be everywhere.
 """
@@ -15,16 +16,16 @@ from pathlib import Path
 from types import CodeType, FrameType
 from typing import Any
 
-from pinfold.core.directory.table import Row
-from tests.mutants.deaths import PRODUCT, ROOT
+from pinfold.core.directory.records.table import Row
+from tests.mutants.kills import PRODUCT, ROOT
 from tests.mutants.record import Mutant
 
-WATCHED = (*PRODUCT, "chaos/")
+WATCHED = (*PRODUCT, "pinfold/verify/")
 
 
 @cache
 def name_of(code: CodeType) -> str:
-    """`core/directory/rows.py:evict`, or "" for code that no mutant changes."""
+    """`core/directory/records/transitions.py:evict`, or "" for code that no mutant changes."""
     path = Path(code.co_filename)
     if ".venv" in path.parts or not path.is_absolute():
         return ""
@@ -53,10 +54,11 @@ def watched() -> Iterator[set[CodeType]]:
 
 
 def names(seen: set[CodeType]) -> list[str]:
-    return sorted({name for code in seen.copy() if (name := name_of(code))})  # threads may still add to it
+    # Threads may still add to it.
+    return sorted({name for code in seen.copy() if (name := name_of(code))})
 
 
-# ---- what a mutant replaces ----------------------------------------------------------------------------------
+# ---- what a mutant replaces
 
 
 Place = tuple[str, Any]
@@ -76,12 +78,20 @@ def _things() -> dict[Place, Any]:
             if type(value) is dict:
                 found.update({(place, repr(key)): entry for key, entry in value.items()})
             elif isinstance(value, type) and value.__module__ == module_name:
-                found.update({(place, key): entry for key, entry in vars(value).items() if key[:2] != "__" or callable(entry)})
+                found.update(
+                    {
+                        (place, key): entry
+                        for key, entry in vars(value).items()
+                        if key[:2] != "__" or callable(entry)
+                    }
+                )
     return found
 
 
 def _code_of(thing: Any, other: Any) -> Iterator[CodeType]:
-    """The code that is run where `thing` is used; of a class that is replaced by one made from it, what the new one has anew."""
+    """The code that is run where `thing` is used; of a class that is replaced by one made from it,
+    what the new one has anew.
+    """
     if isinstance(thing, functools.partial):
         thing = thing.func
     if isinstance(thing, Row):

@@ -8,22 +8,42 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 import pytest
 from attrs import define
 
-from pinfold.chaos.faults import planted
+from pinfold.verify.mutants import planted
 
 FAMILIES = (
-    "fencing", "holds", "guards", "writing", "move", "capacity", "exactly-once", "durability order", "inventory",
-    "lapse and return", "restore", "store", "loop", "tier", "wire", "client",
-)  # fmt: skip
+    "fencing",
+    "holds",
+    "guards",
+    "writing",
+    "move",
+    "capacity",
+    "exactly-once",
+    "durability order",
+    "inventory",
+    "lapse and return",
+    "restore",
+    "store",
+    "loop",
+    "tier",
+    "wire",
+    "client",
+)
 
 NULL = "nothing"
-"""The mutant without a fault: every check must pass under it, or none of them proves anything by failing."""
+"""The mutant without a fault: every check must pass under it, or none of them proves anything by
+failing.
+"""
 
 
 @define(frozen=True)
 class Mutant:
-    """One seeded fault. `breaks`: rules, lines of `specs/why.md` and invariants, by number. The shipped code has
-    the fault while the context that `plant` makes is open. `case`: the case of the casebook that it comes from. `worlds`: worlds
-    that name it. `tests`: what the names of tests contain that were made for it."""
+    """One seeded fault.
+
+    `breaks`: rules, lines of `specs/why.md` and invariants, by number. The shipped code has the
+    fault while the context that `plant` makes is open. `case`: the case of the casebook that it
+    comes from. `worlds`: worlds that name it. `tests`: what the names of tests contain that were
+    made for it.
+    """
 
     name: str
     family: str
@@ -39,7 +59,9 @@ NOTHING = Mutant(NULL, "", "", "no fault at all", nullcontext)
 
 
 Switch = Callable[[pytest.MonkeyPatch], None] | str
-"""A function that changes the shipped code through a `MonkeyPatch`, or the name of a fault of `pinfold.chaos.faults`."""
+"""A function that changes the shipped code through a `MonkeyPatch`, or the name of a fault of
+`pinfold.verify.mutants`.
+"""
 
 
 def name_of(switch: Switch) -> str:

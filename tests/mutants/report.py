@@ -8,11 +8,11 @@ from typing import Any
 
 from attrs import define
 
+from tests.mutants.baseline import Survey
 from tests.mutants.checks import Check
-from tests.mutants.deaths import ROOT
+from tests.mutants.kills import ROOT
 from tests.mutants.matrix import Cell, Verdict
 from tests.mutants.record import FAMILIES, Mutant
-from tests.mutants.survey import Survey
 
 FILE = ROOT / "specs" / "mutants.md"
 MARK = "<!-- what follows is written by `python -m tests.mutants --deep --write` -->"
@@ -56,10 +56,10 @@ def summary(told: Told) -> str:
     spent = sum(cell.seconds for cell in told.cells)
     points = sum(len(found) for found in told.survey.points.values())
     return (
-        f"{killed} of {len(told.mutants)} mutants killed by two independent checks; {len(told.checks)} checks, "
-        f"{len(told.cells)} cells, {deaths} kills; at most {told.limit_s:.0f} CPU seconds per cell, "
-        f"{spent:.0f} in total; "
-        f"{points} baseline inputs, {len(told.verdict.null)} failures"
+        f"{killed} of {len(told.mutants)} mutants killed by two independent checks; "
+        f"{len(told.checks)} checks, {len(told.cells)} cells, {deaths} kills; at most "
+        f"{told.limit_s:.0f} CPU seconds per cell, {spent:.0f} in total; {points} baseline "
+        f"inputs, {len(told.verdict.null)} failures"
     )
 
 
@@ -80,13 +80,21 @@ def matrix(mutants: Sequence[Mutant], checks: Iterable[Check], table: Table) -> 
 def document(told: Told) -> dict[str, Any]:
     verdict = told.verdict
     return {
-        "ok": verdict.well, "summary": summary(told), "commit": told.commit, "alive": verdict.alive, "lonely": verdict.lonely,
-        "idle": verdict.idle, "null": verdict.null, "cells": [cell.as_dict() for cell in told.cells],
-        "pairs": {name: [death.as_dict() for death in pair] for name, pair in verdict.pairs.items()},
-    }  # fmt: skip
+        "ok": verdict.well,
+        "summary": summary(told),
+        "commit": told.commit,
+        "alive": verdict.alive,
+        "lonely": verdict.lonely,
+        "idle": verdict.idle,
+        "null": verdict.null,
+        "cells": [cell.as_dict() for cell in told.cells],
+        "pairs": {
+            name: [death.as_dict() for death in pair] for name, pair in verdict.pairs.items()
+        },
+    }
 
 
-# ---- the page ------------------------------------------------------------------------------------------------
+# ---- the page
 
 
 def write(lines_: Iterable[str]) -> None:
@@ -95,12 +103,20 @@ def write(lines_: Iterable[str]) -> None:
     FILE.write_text(head + MARK + "\n\n" + "\n".join(lines_) + "\n", encoding="utf-8")
 
 
-def pairs_page(mutants: Sequence[Mutant], table: Table, summary_: str, commit: str) -> Iterator[str]:
+def pairs_page(
+    mutants: Sequence[Mutant], table: Table, summary_: str, commit: str
+) -> Iterator[str]:
     """After a fast run: each mutant with the two checks that killed it."""
     yield "## Fastest killers"
     yield ""
-    yield f"{datetime.now(UTC):%Y-%m-%d}, commit {commit}, Python and tools of `make setup`. {summary_}."
-    yield "Cells show the check, its CPU seconds and its oracle. (`make mutants-full` puts the whole matrix here.)"
+    yield (
+        f"{datetime.now(UTC):%Y-%m-%d}, commit {commit}, Python and tools of `make setup`. "
+        f"{summary_}."
+    )
+    yield (
+        "Cells show the check, its CPU seconds and its oracle. (`make mutants-full` puts the "
+        "whole matrix here.)"
+    )
     for family in FAMILIES:
         mine = [one for one in mutants if one.family == family]
         if mine:
@@ -111,20 +127,33 @@ def pairs_page(mutants: Sequence[Mutant], table: Table, summary_: str, commit: s
             yield "|---|---|---|---|"
             for one in mine:
                 cells = [cell for (name, _), cell in table.items() if name == one.name]
-                told = [f"{death.check} {death.seconds:.1f} ({death.oracle})" for cell in cells for death in cell.deaths]
-                yield f"| {one.name}: {one.what} | {one.breaks} | {' | '.join([*told[:2], '', ''][:2])} |"
+                told = [
+                    f"{death.check} {death.seconds:.1f} ({death.oracle})"
+                    for cell in cells
+                    for death in cell.deaths
+                ]
+                yield (
+                    f"| {one.name}: {one.what} | {one.breaks} | "
+                    f"{' | '.join([*told[:2], '', ''][:2])} |"
+                )
 
 
 def page(told: Told) -> Iterator[str]:
     names = [check.name for check in told.checks]
     yield "## Kill matrix"
     yield ""
-    yield f"{datetime.now(UTC):%Y-%m-%d}, commit {told.commit}, Python and tools of `make setup`. {summary(told)}."
+    yield (
+        f"{datetime.now(UTC):%Y-%m-%d}, commit {told.commit}, Python and tools of `make setup`. "
+        f"{summary(told)}."
+    )
     yield ""
     for line in wrong(told.verdict):
         yield f"    {line}"
     yield ""
-    yield "Cells show CPU seconds until the first kill. `-`: the check does not execute the mutated code."
+    yield (
+        "Cells show CPU seconds until the first kill. `-`: the check does not execute the "
+        "mutated code."
+    )
     yield "`alive`: the mutant survived all inputs. `~`: it survived until the time limit."
     table = told.table
     for family in FAMILIES:
@@ -136,7 +165,10 @@ def page(told: Told) -> Iterator[str]:
             yield f"| mutant | breaks | {' | '.join(names)} |"
             yield "|" + "---|" * (len(names) + 2)
             for one in mine:
-                words = [table[one.name, name].word if (one.name, name) in table else "" for name in names]
+                words = [
+                    table[one.name, name].word if (one.name, name) in table else ""
+                    for name in names
+                ]
                 yield f"| {one.name}: {one.what} | {one.breaks} | {' | '.join(words)} |"
     yield ""
     yield "| check | kills | sole kills | mutants reached |"

@@ -1,4 +1,6 @@
-"""Tests as points: pytest collects them once, in the process that all others are forked from, and runs single ones in those."""
+"""Tests as points: pytest collects them once, in the process that all others are forked from, and
+runs single ones in those.
+"""
 
 from __future__ import annotations
 
@@ -11,44 +13,71 @@ import pytest
 from _pytest.runner import runtestprotocol
 
 from pinfold.testing import StoreConformance, TierConformance
-from tests.mutants.deaths import Death, line_of, oracle_of
+from tests.mutants.kills import Death, line_of, oracle_of
 from tests.mutants.record import Mutant
 
 FILES: dict[str, tuple[str, ...]] = {
-    "table": ("tests/core/directory/test_table.py", "tests/core/directory/test_rows.py"),
+    "table": ("tests/core/directory/test_table.py", "tests/core/directory/test_transitions.py"),
     "transcripts": ("tests/core/test_scenarios.py",),
     "Hypothesis": (
-        "tests/core/directory/test_directory_walk.py", "tests/core/directory/test_check_walk.py",
+        "tests/core/directory/test_directory_walk.py",
+        "tests/core/directory/test_check_walk.py",
         "tests/model_based/test_node_model.py",
-        "tests/model_based/test_client_model.py", "tests/model_based/test_cluster_model.py",
-        "tests/model_based/test_store_model.py", "tests/model_based/test_tier_model.py",
+        "tests/model_based/test_client_model.py",
+        "tests/model_based/test_cluster_model.py",
+        "tests/model_based/test_store_model.py",
+        "tests/model_based/test_tier_model.py",
     ),
-}  # fmt: skip
-"""Where the tests of a check are; those of the casebook and of the kits are told by folder and class, the rest are unit tests."""
+}
+"""Where the tests of a check are; those of the casebook and of the kits are told by folder and
+class, the rest are unit tests.
+"""
 
 ELSEWHERE = (
-    "tests/project/test_tidy.py", "tests/project/test_packaging.py", "tests/verification/test_mutants.py",
-    "tests/verification/test_explorer.py",
-    "tests/verification/test_proofs.py", "tests/verification/test_proofs_view.py", "tests/verification/test_spec.py",
-    "tests/job/test_demo.py", "tests/operations/test_cli.py",
-    "tests/job/test_embedded_job.py", "tests/project/test_examples.py", "tests/backends/test_store_kit.py",
-    "tests/job/test_traces.py",
-    "tests/job/test_workload.py", "tests/cluster/test_cluster_zmq.py", "tests/verification/test_history.py",
-    "tests/job/test_reference_cache.py",
-    "tests/job/test_trace.py", "tests/job/test_report.py", "tests/loops/test_logs.py",
-    "tests/verification/test_explorer_output.py",
-    "tests/verification/test_simulator.py", "tests/verification/test_machine_coverage.py", "tests/verification/test_mutation.py",
-    "tests/verification/test_invariant_page.py",
-    "tests/verification/test_profiles.py", "tests/core/test_symbolic.py", "tests/verification/test_record.py",
+    "tests/project/test_conventions.py",
+    "tests/project/test_packaging.py",
+    "tests/verify/test_mutants.py",
+    "tests/verify/test_checker.py",
+    "tests/verify/test_proofs.py",
+    "tests/verify/test_proofs_view.py",
+    "tests/verify/test_spec.py",
+    "tests/workloads/test_demo.py",
+    "tests/cli/test_cli.py",
+    "tests/workloads/test_embedded_replay.py",
+    "tests/project/test_examples.py",
+    "tests/backends/test_store_kit.py",
+    "tests/workloads/test_public_traces.py",
+    "tests/workloads/test_generator.py",
+    "tests/processes/test_cluster_zmq.py",
+    "tests/verify/test_history.py",
+    "tests/workloads/test_reference_cache.py",
+    "tests/workloads/test_trace.py",
+    "tests/workloads/test_report.py",
+    "tests/loops/test_logs.py",
+    "tests/verify/test_checker_output.py",
+    "tests/verify/test_simulator.py",
+    "tests/verify/test_machine_coverage.py",
+    "tests/verify/test_mutation.py",
+    "tests/verify/test_invariant_page.py",
+    "tests/verify/test_profiles.py",
+    "tests/core/test_symbolic.py",
+    "tests/verify/test_history_recorder.py",
     "tests/model_based/test_mutants_die.py",
     "tests/cases/test_mutants_of_cases.py",
-    "tests/operations/test_traces_of_requests.py",  # its tracer provider can be set only once per process
-    "tests/compatibility/test_first_release.py",  # needs `filterwarnings` marks, which this runner does not apply
-)  # fmt: skip
-"""Not points: tests of the other checks themselves, of text and packaging, and those that run a whole cluster for seconds."""
+    "tests/metrics/test_tracing.py",  # its tracer provider can be set only once per process
+    # Needs `filterwarnings` marks, which this runner does not apply.
+    "tests/compatibility/test_first_release.py",
+)
+"""Not points: tests of the other checks themselves, of text and packaging, and those that run a
+whole cluster for seconds.
+"""
 
-HASHED = re.compile(r"hash_seed|every_hash|spends|seconds|processes|the_explorer_writes|seeded_fault")
-"""Tests that run other processes, in which there is no fault, that look at a clock, or that plant faults of their own."""
+HASHED = re.compile(
+    r"hash_seed|every_hash|spends|seconds|processes|the_explorer_writes|seeded_fault"
+)
+"""Tests that run other processes, in which there is no fault, that look at a clock, or that plant
+faults of their own.
+"""
 
 
 def check_of(item: pytest.Item) -> str:
@@ -73,7 +102,9 @@ def check_of(item: pytest.Item) -> str:
 
 
 def is_of_the_explorer(item: pytest.Item) -> bool:
-    """A counterexample that the explorer has found is no story told by hand, and it is played with a fault."""
+    """A counterexample that the explorer has found is no story told by hand, and it is played with
+    a fault.
+    """
     callspec = getattr(item, "callspec", None)
     path = callspec.params.get("path") if callspec is not None else None
     return isinstance(path, Path) and path.parent.name == "explorer"
@@ -107,11 +138,18 @@ class TestPoints:
         return list(self.items.get(name, {}))
 
     def first(self, name: str) -> Callable[[Mutant], list[str]]:
-        """The tests of a check that were made for a mutant: those of its case, and those that it names."""
+        """The tests of a check that were made for a mutant: those of its case, and those that it
+        names.
+        """
 
         def made_for(mutant: Mutant) -> list[str]:
-            wanted = [*mutant.tests, *([f"::test_{mutant.case.partition(' ')[0].lower()}_"] if mutant.case else [])]
-            return [point for point in self.items.get(name, {}) if any(word in point for word in wanted)]
+            wanted = [
+                *mutant.tests,
+                *([f"::test_{mutant.case.partition(' ')[0].lower()}_"] if mutant.case else []),
+            ]
+            return [
+                point for point in self.items.get(name, {}) if any(word in point for word in wanted)
+            ]
 
         return made_for
 

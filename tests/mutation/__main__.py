@@ -1,9 +1,11 @@
-"""Mutation testing: `make mutation`, or `python -m tests.mutation --module core/directory/rows.py`.
+"""Mutation testing: `make mutation`, or `python -m tests.mutation --module
+core/directory/records/transitions.py`.
 
-Results are lines in `build/mutation/`, one file a module; a run goes on where the last one stopped. A mutant whose function has
-changed since is new. `--again` tries survivors once more, after tests were added. Survivors that are argued to be the same
-program, or to differ in words only, stand in `accepted.toml`. Exit code: 0 nothing is open, 1 something is or an entry
-there is out of date, 3 not everything was tried.
+Results are lines in `build/mutation/`, one file a module; a run goes on where the last one stopped.
+A mutant whose function has changed since is new. `--again` tries survivors once more, after tests
+were added. Survivors that are argued to be the same program, or to differ in words only, stand in
+`accepted.toml`. Exit code: 0 nothing is open, 1 something is or an entry there is out of date, 3
+not everything was tried.
 """
 
 from __future__ import annotations
@@ -70,9 +72,15 @@ class Ledger:
 
     def note(self, mutant: Mutant, outcome: str, killer: str, seconds: float, how: str) -> None:
         line = {
-            "key": mutant.key, "outcome": outcome, "by": killer, "seconds": round(seconds, 3), "how": how,
-            "line": mutant.line, "function": mutant.function, "change": mutant.change,
-        }  # fmt: skip
+            "key": mutant.key,
+            "outcome": outcome,
+            "by": killer,
+            "seconds": round(seconds, 3),
+            "how": how,
+            "line": mutant.line,
+            "function": mutant.function,
+            "change": mutant.change,
+        }
         self.known[mutant.key] = line
         with self.path.open("a") as file:
             print(json.dumps(line), file=file)
@@ -93,7 +101,11 @@ def ledger_of(module: str) -> Ledger:
 def accepted() -> dict[tuple[str, str, str], dict[str, str]]:
     """`(module, function, change)` -> the entry that says why nothing need notice."""
     entries = tomllib.loads(ACCEPTED.read_text()).get("accepted", [])
-    return {(entry["module"], entry["function"], change): entry for entry in entries for change in entry["changes"]}
+    return {
+        (entry["module"], entry["function"], change): entry
+        for entry in entries
+        for change in entry["changes"]
+    }
 
 
 class Progress:
@@ -107,7 +119,11 @@ class Progress:
         counts = self.ledger.counts()
         done = sum(counts[outcome] for outcome in OUTCOMES)
         words = ", ".join(f"{counts[outcome]} {outcome}" for outcome in OUTCOMES)
-        print(f"{self.ledger.module}: {done} of {len(self.ledger.mutants)}: {words}", file=sys.stderr, flush=True)
+        print(
+            f"{self.ledger.module}: {done} of {len(self.ledger.mutants)}: {words}",
+            file=sys.stderr,
+            flush=True,
+        )
 
 
 Late = Callable[[Mutant, str, str], bool]
@@ -116,9 +132,13 @@ Late = Callable[[Mutant, str, str], bool]
 def state_of(part: dict[str, list[str]]) -> str:
     """A digest of all that decides what a run of the tests does."""
     digest = blake2b(repr(part).encode(), digest_size=8)
-    folders = ("core", "packing", "backends", "transport", "loops", "chaos", "pinfold", "tests", "specs/worlds")
+    folders = ("core", "backends", "transport", "pinfold", "tests", "specs/worlds")
     for path in sorted(path for folder in folders for path in (ROOT / folder).rglob("*")):
-        if path.is_file() and path.suffix in (".py", ".txt", ".toml") and path.parent != Path(__file__).parent:
+        if (
+            path.is_file()
+            and path.suffix in (".py", ".txt", ".toml")
+            and path.parent != Path(__file__).parent
+        ):
             digest.update(path.as_posix().encode() + path.read_bytes())
     return digest.hexdigest()
 
@@ -127,7 +147,14 @@ Wanted = list[tuple[Ledger, list[Mutant]]]
 """What is to be tried, by module."""
 
 
-def try_all(ledger: Ledger, jobs: Iterator[Job], how: str, quiet: bool, until: float, late: Late | None = None) -> None:
+def try_all(
+    ledger: Ledger,
+    jobs: Iterator[Job],
+    how: str,
+    quiet: bool,
+    until: float,
+    late: Late | None = None,
+) -> None:
     progress = Progress(ledger, quiet)
     for done in run_all(itertools.takewhile(lambda _: time.monotonic() < until, jobs), 2):
         outcome, killer = outcome_of(done)
@@ -136,8 +163,13 @@ def try_all(ledger: Ledger, jobs: Iterator[Job], how: str, quiet: bool, until: f
         progress.show()
 
 
-def in_functions(wanted: Wanted, part: dict[str, list[str]], seconds: float, until: float, quiet: bool) -> None:
-    """Everything inside functions, in one session. What only an import can show is left to `at_import`."""
+def in_functions(
+    wanted: Wanted, part: dict[str, list[str]], seconds: float, until: float, quiet: bool
+) -> None:
+    """Everything inside functions, in one session.
+
+    What only an import can show is left to `at_import`.
+    """
 
     def body(known: Tests, session: Session) -> None:
         def late(mutant: Mutant, outcome: str, killer: str) -> bool:
@@ -156,7 +188,10 @@ def in_functions(wanted: Wanted, part: dict[str, list[str]], seconds: float, unt
                 if entry["by"]:
                     known.killed(ledger.module, entry["function"], entry["by"])
             inside = [mutant for mutant in mutants if mutant.function != IMPORT_TIME]
-            jobs = (session.job(known, mutant, str((ROOT / ledger.module).resolve()), seconds) for mutant in inside)
+            jobs = (
+                session.job(known, mutant, str((ROOT / ledger.module).resolve()), seconds)
+                for mutant in inside
+            )
             try_all(ledger, jobs, "in place", quiet, until, late)
 
     LATE.unlink(missing_ok=True)
@@ -165,7 +200,9 @@ def in_functions(wanted: Wanted, part: dict[str, list[str]], seconds: float, unt
         calls = Calls(ROOT, part["modules"])
         sys.settrace(calls)
         session = Session(calls, KEPT / f"calls-{state_of(part)}.json", body)
-        code = pytest.main([*PYTEST, "-m", "not nightly and not processes", *part["tests"]], plugins=[session])
+        code = pytest.main(
+            [*PYTEST, "-m", "not nightly and not processes", *part["tests"]], plugins=[session]
+        )
         os._exit(code)
     if os.waitpid(child, 0)[1]:
         sys.exit("the session with the tests broke off: run them without a mutant first")
@@ -175,8 +212,13 @@ def at_import(wanted: Wanted, tests: Sequence[str], until: float, quiet: bool) -
     """The rest: each by a fresh import."""
     late = set(LATE.read_text().split()) if LATE.exists() else set()
     for ledger, mutants in wanted:
-        chosen = [mutant for mutant in mutants if mutant.function == IMPORT_TIME or mutant.key in late]
-        jobs = (fresh_job(mutant, module_name(ledger.module), ROOT / ledger.module, tests) for mutant in chosen)
+        chosen = [
+            mutant for mutant in mutants if mutant.function == IMPORT_TIME or mutant.key in late
+        ]
+        jobs = (
+            fresh_job(mutant, module_name(ledger.module), ROOT / ledger.module, tests)
+            for mutant in chosen
+        )
         try_all(ledger, jobs, "by import", quiet, until)
 
 
@@ -195,10 +237,14 @@ def report(ledgers: Sequence[Ledger]) -> list[dict[str, Any]]:
     rows = []
     for ledger in ledgers:
         counts = ledger.counts()
-        alive = [mutant for mutant in ledger.mutants if ledger.outcome(mutant) in (SURVIVED, NOT_REACHED)]
+        alive = [
+            mutant for mutant in ledger.mutants if ledger.outcome(mutant) in (SURVIVED, NOT_REACHED)
+        ]
         open_ones = [one for one in alive if (one.module, one.function, one.change) not in known]
         made = {(one.function, one.change) for one in ledger.mutants}
-        stale = [key for module, *key in known if module == ledger.module and tuple(key) not in made]
+        stale = [
+            key for module, *key in known if module == ledger.module and tuple(key) not in made
+        ]
         rows.append(
             {
                 "module": ledger.module,
@@ -209,7 +255,13 @@ def report(ledgers: Sequence[Ledger]) -> list[dict[str, Any]]:
                 "accepted": len(alive) - len(open_ones),
                 "not_tried": counts[""],
                 "open": [one.name for one in open_ones],
-                "stale": [f"{ACCEPTED.name} has what is not there any more: {ledger.module} {': '.join(key)}" for key in stale],
+                "stale": [
+                    (
+                        f"{ACCEPTED.name} has what is not there any more: {ledger.module} "
+                        f"{': '.join(key)}"
+                    )
+                    for key in stale
+                ],
             }
         )
     return rows
@@ -219,20 +271,46 @@ def main(argv: Sequence[str] | None = None) -> int:
     parts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["pinfold"]["mutation"]
     modules = [module for part in parts for module in part["modules"]]
     parser = argparse.ArgumentParser(prog="make mutation", description=__doc__)
-    parser.add_argument("--module", action="append", choices=modules, help="only this one; may be repeated")
+    parser.add_argument(
+        "--module", action="append", choices=modules, help="only this one; may be repeated"
+    )
     parser.add_argument("--again", action="store_true", help="try the survivors once more")
-    parser.add_argument("--sample", type=int, default=1, metavar="N", help="one in N, chosen by the digest of the change")
-    parser.add_argument("--seconds", type=float, default=float("inf"), help="tests for one mutant, in processor seconds")
-    parser.add_argument("--minutes", type=float, default=float("inf"), help="stop after so many; the next run goes on")
+    parser.add_argument(
+        "--sample",
+        type=int,
+        default=1,
+        metavar="N",
+        help="one in N, chosen by the digest of the change",
+    )
+    parser.add_argument(
+        "--seconds",
+        type=float,
+        default=float("inf"),
+        help="tests for one mutant, in processor seconds",
+    )
+    parser.add_argument(
+        "--minutes",
+        type=float,
+        default=float("inf"),
+        help="stop after so many; the next run goes on",
+    )
     parser.add_argument("--report", action="store_true", help="try nothing, say what is known")
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args(argv)
     until = time.monotonic() + options.minutes * 60
     KEPT.mkdir(parents=True, exist_ok=True)
     ledgers = [ledger_of(module) for module in options.module or modules]
-    wanted = [] if options.report else [(ledger, pending(ledger, options.again, options.sample)) for ledger in ledgers]
+    wanted = (
+        []
+        if options.report
+        else [(ledger, pending(ledger, options.again, options.sample)) for ledger in ledgers]
+    )
     for part in parts:
-        mine = [(ledger, mutants) for ledger, mutants in wanted if mutants and ledger.module in part["modules"]]
+        mine = [
+            (ledger, mutants)
+            for ledger, mutants in wanted
+            if mutants and ledger.module in part["modules"]
+        ]
         if mine:
             in_functions(mine, part, options.seconds, until, options.json)
             for ledger, _ in mine:
@@ -247,9 +325,9 @@ def main(argv: Sequence[str] | None = None) -> int:
                 print(name)
         for row in rows:
             print(
-                f"{row['module']}: {row['made']} mutants, {row['killed']} killed, {row['timed_out']} timed out, "
-                f"{row['survived']} survived ({row['accepted']} accepted, {len(row['open'])} open), "
-                f"{row['not_tried']} not tried"
+                f"{row['module']}: {row['made']} mutants, {row['killed']} killed, "
+                f"{row['timed_out']} timed out, {row['survived']} survived ({row['accepted']} "
+                f"accepted, {len(row['open'])} open), {row['not_tried']} not tried"
             )
     if any(row["not_tried"] for row in rows):
         return 3

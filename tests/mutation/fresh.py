@@ -1,4 +1,6 @@
-"""A mutant of what runs at import: a process that has not imported the package imports it with the mutant in it."""
+"""A mutant of what runs at import: a process that has not imported the package imports it with the
+mutant in it.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,17 @@ from tests.mutants.forked import Job, Say
 from tests.mutation.mutants import Mutant
 from tests.mutation.trial import ENDED, NOT_PYTHON
 
-PYTEST = ("-q", "-p", "no:cacheprovider", "-p", "no:randomly", "-o", "timeout=0", "-W", "ignore:Module already imported")
+PYTEST = (
+    "-q",
+    "-p",
+    "no:cacheprovider",
+    "-p",
+    "no:randomly",
+    "-o",
+    "timeout=0",
+    "-W",
+    "ignore:Module already imported",
+)
 FRESH_CPU_S_MAX = 120.0
 
 
@@ -35,10 +47,14 @@ class _Finder(MetaPathFinder):
     def __init__(self, name: str, path: Path, text: str) -> None:
         self._name, self._path, self._text = name, str(path), text
 
-    def find_spec(self, fullname: str, path: object = None, target: object = None) -> ModuleSpec | None:
+    def find_spec(
+        self, fullname: str, path: object = None, target: object = None
+    ) -> ModuleSpec | None:
         if fullname != self._name:
             return None
-        return spec_from_file_location(fullname, self._path, loader=_Loader(fullname, self._path, self._text))
+        return spec_from_file_location(
+            fullname, self._path, loader=_Loader(fullname, self._path, self._text)
+        )
 
 
 class _Watch:
@@ -61,11 +77,17 @@ class _Watch:
 
 def module_name(module: str) -> str:
     """As it is imported: `pinfold.core.ids` of `core/ids.py`."""
-    return "pinfold." + module.removeprefix("pinfold/").removesuffix(".py").removesuffix("/__init__").replace("/", ".")
+    return "pinfold." + module.removeprefix("pinfold/").removesuffix(".py").removesuffix(
+        "/__init__"
+    ).replace("/", ".")
 
 
-def fresh_job(mutant: Mutant, name: str, path: Path, tests: Sequence[str], cpu_s: float = FRESH_CPU_S_MAX) -> Job:
-    """The trial of importing module `name` (source: `path`) with the mutant, up to the first of `tests` that fails."""
+def fresh_job(
+    mutant: Mutant, name: str, path: Path, tests: Sequence[str], cpu_s: float = FRESH_CPU_S_MAX
+) -> Job:
+    """The trial of importing module `name` (source: `path`) with the mutant, up to the first of
+    `tests` that fails.
+    """
 
     def work(say: Say) -> None:
         try:

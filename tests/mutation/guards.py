@@ -1,7 +1,9 @@
-"""Guards, taken out one at a time: a part of `make mutants`, or `python -m tests.mutation.guards [NAME ...]`.
+"""Guards, taken out one at a time: a part of `make mutants`, or
+`python -m tests.mutation.guards [NAME ...]`.
 
-`guards.toml` has each as an edit of source text, with the test that must notice it. That test is run alone, in a process that
-imports the package with the edit in it. Exit code: 0 each is noticed, 1 one is not, 2 an edit or a name is out of date.
+`guards.toml` has each as an edit of source text, with the test that must notice it. That test is
+run alone, in a process that imports the package with the edit in it. Exit code: 0 each is noticed,
+1 one is not, 2 an edit or a name is out of date.
 """
 
 from __future__ import annotations
@@ -44,13 +46,26 @@ class Guard:
         source = (ROOT / self.file).read_text(encoding="utf-8")
         if source.count(self.line) != 1:
             times = f"{source.count(self.line)} times, not once"
-            raise ValueError(f"{self.name}: {self.line!r} stands {times}, in {self.file}: bring {LISTED.name} up to date")
-        return Mutant(self.file, IMPORT_TIME, 0, self.loses, source.replace(self.line, self.without), self.name)
+            raise ValueError(
+                f"{self.name}: {self.line!r} stands {times}, in {self.file}: bring {LISTED.name} "
+                "up to date"
+            )
+        return Mutant(
+            self.file,
+            IMPORT_TIME,
+            0,
+            self.loses,
+            source.replace(self.line, self.without),
+            self.name,
+        )
 
 
 def guards() -> dict[str, Guard]:
     """By name."""
-    return {entry["name"]: Guard(**entry) for entry in tomllib.loads(LISTED.read_text(encoding="utf-8"))["guard"]}
+    return {
+        entry["name"]: Guard(**entry)
+        for entry in tomllib.loads(LISTED.read_text(encoding="utf-8"))["guard"]
+    }
 
 
 def jobs(chosen: Sequence[Guard]) -> list[Job]:
@@ -60,7 +75,8 @@ def jobs(chosen: Sequence[Guard]) -> list[Job]:
     as_it_is = Mutant(file, IMPORT_TIME, 0, "", (ROOT / file).read_text(encoding="utf-8"), "")
     trials = [(as_it_is, tests), *((guard.taken_out(), [guard.test]) for guard in chosen)]
     return [
-        fresh_job(one, module_name(one.module), ROOT / one.module, named, CPU_S_MAX * len(named)) for one, named in trials
+        fresh_job(one, module_name(one.module), ROOT / one.module, named, CPU_S_MAX * len(named))
+        for one, named in trials
     ]
 
 
@@ -74,11 +90,16 @@ def wrong(done: Done, chosen: dict[str, Guard]) -> list[str]:
         return broken
     if done.key.key:
         guard = chosen[done.key.key]
-        noticed = ("began", guard.test) in said and (ENDED, "") not in said  # it has failed, or has used up its time
+        # It has failed, or has used up its time.
+        noticed = ("began", guard.test) in said and (ENDED, "") not in said
         return [] if noticed else [f"{guard.name}: {guard.test} does not notice: {guard.loses}"]
     failed = [f"{test} fails without an edit" for what, test in sorted(said) if what == "failed"]
     ran = {test for what, test in said if what == "began"}
-    return failed or ([] if ran == {guard.test for guard in chosen.values()} else ["a test is named that is not there"])
+    return failed or (
+        []
+        if ran == {guard.test for guard in chosen.values()}
+        else ["a test is named that is not there"]
+    )
 
 
 def main(names: Sequence[str]) -> int:
@@ -88,10 +109,16 @@ def main(names: Sequence[str]) -> int:
         chosen = {name: known[name] for name in names or known}
         listed = jobs(list(chosen.values()))
     except (KeyError, ValueError) as error:
-        print(f"no guard is named {error}" if isinstance(error, KeyError) else error, file=sys.stderr)
+        print(
+            f"no guard is named {error}" if isinstance(error, KeyError) else error, file=sys.stderr
+        )
         return 2
     lines = [line for done in run_all(iter(listed), PARALLEL) for line in wrong(done, chosen)]
-    print(*lines, f"{len(chosen)} guards taken out: {len(lines)} wrong, {time.monotonic() - begun:.0f} s", sep="\n")
+    print(
+        *lines,
+        f"{len(chosen)} guards taken out: {len(lines)} wrong, {time.monotonic() - begun:.0f} s",
+        sep="\n",
+    )
     return 1 if lines else 0
 
 

@@ -1,7 +1,8 @@
 """The mutants of one module: mutmut's operators, and two of our own, on every node of the source.
 
-mutmut itself changes function bodies only and switches between them at run time. Here the table is data that is made at import,
-so that a mutant is a whole source; what of it is run, and how fast, is for `trial.py` to find out.
+mutmut itself changes function bodies only and switches between them at run time. Here the table is
+data that is made at import, so that a mutant is a whole source; what of it is run, and how fast, is
+for `trial.py` to find out.
 """
 
 from __future__ import annotations
@@ -43,7 +44,9 @@ def operator_no_call(node: cst.Expr) -> Iterable[cst.CSTNode]:
 
 
 def opposite(test: cst.BaseExpression) -> Iterable[cst.CSTNode]:
-    """Ask the opposite of a condition that no operator of mutmut changes: a name, an attribute, a call."""
+    """Ask the opposite of a condition that no operator of mutmut changes: a name, an attribute, a
+    call.
+    """
     if isinstance(test, cst.Name | cst.Attribute | cst.Call):
         yield cst.UnaryOperation(cst.Not(), test)
 
@@ -59,8 +62,12 @@ def for_people(node: cst.CSTNode) -> bool:
     if isinstance(node, cst.SimpleString):
         return " " in node.value
     if isinstance(node, cst.FormattedString):
-        return any(isinstance(part, cst.FormattedStringText) and " " in part.value for part in node.parts)
-    called = node.value.func if isinstance(node, cst.Expr) and isinstance(node.value, cst.Call) else None
+        return any(
+            isinstance(part, cst.FormattedStringText) and " " in part.value for part in node.parts
+        )
+    called = (
+        node.value.func if isinstance(node, cst.Expr) and isinstance(node.value, cst.Call) else None
+    )
     return isinstance(called, cst.Attribute) and called.attr.value in _TELLS
 
 
@@ -68,20 +75,25 @@ _LEFT_ALONE = cst.Annotation | cst.Decorator | cst.Import | cst.ImportFrom | cst
 """What says nothing about what the code does, or is somebody else's."""
 
 
-def _worth_asking(operator: object, node: cst.CSTNode, changed: list[cst.CSTNode]) -> list[cst.CSTNode]:
+def _worth_asking(
+    operator: object, node: cst.CSTNode, changed: list[cst.CSTNode]
+) -> list[cst.CSTNode]:
     """Less of what asks the same question again, or is no call at all."""
     if operator is operator_string:
         return changed[:1]  # another text; upper and lower case are as good
     if operator is operator_arg_removal:
-        # An argument left out before the last positional one shifts the others: each of those calls fails for its number.
+        # An argument left out before the last positional one shifts the others: each of those calls
+        # fails for its number.
         assert isinstance(node, cst.Call)
         changed = [one for one in changed if not any(map(for_people, _given_up(node, one)))]
         whole = len(node.args)
         by_place = sum(arg.keyword is None and not arg.star for arg in node.args)
         return [
-            one for one in changed
-            if isinstance(one, cst.Call) and (len(one.args) == whole or one.args[: by_place - 1] == node.args[: by_place - 1])
-        ]  # fmt: skip
+            one
+            for one in changed
+            if isinstance(one, cst.Call)
+            and (len(one.args) == whole or one.args[: by_place - 1] == node.args[: by_place - 1])
+        ]
     return changed
 
 
@@ -142,11 +154,15 @@ class _Finder(cst.CSTVisitor):
 
     def _add(self, node: cst.CSTNode, changed: Iterable[cst.CSTNode]) -> None:
         for other in changed:
-            self.found.append((self._function, self.get_metadata(PositionProvider, node), node, other))
+            self.found.append(
+                (self._function, self.get_metadata(PositionProvider, node), node, other)
+            )
 
 
 def mutants_of(module: str, source: str) -> list[Mutant]:
-    """Every mutant of `source`, each once, from top to bottom. (Whether one is Python at all is found out when it is tried.)"""
+    """Every mutant of `source`, each once, from top to bottom. (Whether one is Python at all is
+    found out when it is tried.)
+    """
     wrapper = MetadataWrapper(cst.parse_module(source), unsafe_skip_copy=True)
     finder = _Finder()
     wrapper.visit(finder)
@@ -166,7 +182,9 @@ def mutants_of(module: str, source: str) -> list[Mutant]:
     return made
 
 
-def _replaced(module: cst.Module, lines: list[str], span: CodeRange, node: cst.CSTNode, changed: cst.CSTNode) -> tuple[str, str]:
+def _replaced(
+    module: cst.Module, lines: list[str], span: CodeRange, node: cst.CSTNode, changed: cst.CSTNode
+) -> tuple[str, str]:
     """The whole text with `changed` where `node` was, and the change in one line."""
     if isinstance(node, cst.BaseCompoundStatement):  # its own indentation is not in its span
         whole = module.deep_replace(node, changed)
@@ -174,6 +192,10 @@ def _replaced(module: cst.Module, lines: list[str], span: CodeRange, node: cst.C
         return whole.code, f"a case left out of line {span.start.line}"
     first, last = span.start.line - 1, span.end.line - 1
     before = "".join(lines[first : last + 1])
-    after = lines[first][: span.start.column] + module.code_for_node(changed) + lines[last][span.end.column :]
+    after = (
+        lines[first][: span.start.column]
+        + module.code_for_node(changed)
+        + lines[last][span.end.column :]
+    )
     text = "".join(lines[:first]) + after + "".join(lines[last + 1 :])
     return text, f"{' '.join(before.split())}  =>  {' '.join(after.split())}"

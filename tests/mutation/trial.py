@@ -1,7 +1,9 @@
-"""One mutant, one process: the tests that reach it, the quickest killers first, until one of them fails.
+"""One mutant, one process: the tests that reach it, the quickest killers first, until one of them
+fails.
 
-The parent has pytest collect everything once. For each mutant it forks, puts the mutant's code objects in the place of the
-right ones in the child, and the child runs the tests there. What runs at import is tried in a fresh import instead (`fresh.py`).
+The parent has pytest collect everything once. For each mutant it forks, puts the mutant's code
+objects in the place of the right ones in the child, and the child runs the tests there. What runs
+at import is tried in a fresh import instead (`fresh.py`).
 """
 
 from __future__ import annotations
@@ -25,11 +27,19 @@ from attrs import define, field
 from tests.mutants.forked import Done, Job, Say, run_all
 from tests.mutation.mutants import IMPORT_TIME, Mutant
 
-KILLED, SURVIVED, TIMED_OUT, NOT_REACHED, NOT_PYTHON = "killed", "survived", "timed out", "not reached", "not Python"
+KILLED, SURVIVED, TIMED_OUT, NOT_REACHED, NOT_PYTHON = (
+    "killed",
+    "survived",
+    "timed out",
+    "not reached",
+    "not Python",
+)
 ENDED, ONLY_BY_IMPORT = "ended", "only by import"
 BASELINE_CPU_S = 900.0
 TEST_CPU_S_MIN, TEST_CPU_FACTOR = 5.0, 20
-"""A test is given up after so much processor time, and so many times what it takes without a mutant."""
+"""A test is given up after so much processor time, and so many times what it takes without a
+mutant.
+"""
 WALL_FACTOR = 4
 """Wall time to processor time: others may have the cores."""
 
@@ -39,7 +49,9 @@ Function = tuple[str, str]
 
 @define
 class Tests:
-    """What is known of the tests: which functions each calls, how long each takes, which ran while modules were imported."""
+    """What is known of the tests: which functions each calls, how long each takes, which ran while
+    modules were imported.
+    """
 
     items: list[pytest.Item]
     calls: dict[str, set[Function]] = field(factory=dict)
@@ -52,20 +64,32 @@ class Tests:
         self.kills[(module, ""), test] += 1
 
     def reaching(self, function: Function, seconds: float) -> list[pytest.Item]:
-        """The tests that call it, as many as take `seconds`; those come first that have killed mutants of it before, then those
-        that have killed others of its module, then the quick ones."""
+        """The tests that call it, as many as take `seconds`; those come first that have killed
+        mutants of it before, then those that have killed others of its module, then the quick ones.
+        """
         module = function[0]
 
         def rank(item: pytest.Item) -> tuple[int, int, float]:
-            return -self.kills[function, item.nodeid], -self.kills[(module, ""), item.nodeid], self.seconds[item.nodeid]
+            return (
+                -self.kills[function, item.nodeid],
+                -self.kills[(module, ""), item.nodeid],
+                self.seconds[item.nodeid],
+            )
 
-        reaching = sorted((item for item in self.items if function in self.calls.get(item.nodeid, ())), key=rank)
+        reaching = sorted(
+            (item for item in self.items if function in self.calls.get(item.nodeid, ())), key=rank
+        )
         used = accumulate(self.seconds[item.nodeid] for item in reaching)
-        return [item for item, until in zip(reaching, used, strict=True) if until <= seconds] or reaching[:1]
+        return [
+            item for item, until in zip(reaching, used, strict=True) if until <= seconds
+        ] or reaching[:1]
 
 
 def give_up_after(cpu_s: float) -> None:
-    """The process ends by a signal when the test that begins now has had its time. Both timers are set anew by the next call."""
+    """The process ends by a signal when the test that begins now has had its time.
+
+    Both timers are set anew by the next call.
+    """
     for timer, number, seconds in (
         (signal.ITIMER_PROF, signal.SIGPROF, cpu_s),
         (signal.ITIMER_REAL, signal.SIGALRM, cpu_s * WALL_FACTOR),
@@ -75,20 +99,27 @@ def give_up_after(cpu_s: float) -> None:
 
 
 def outcome_of(done: Done) -> tuple[str, str]:
-    """`(outcome, test that killed it)` of a child that said which test it began, and which one failed."""
+    """`(outcome, test that killed it)` of a child that said which test it began, and which one
+    failed.
+    """
     what, test = done.said[-1] if done.said and isinstance(done.said[-1], list) else ("", "")
-    if done.ended == "out of time" or done.ended in (f"signal {signal.SIGPROF}", f"signal {signal.SIGALRM}"):
+    if done.ended == "out of time" or done.ended in (
+        f"signal {signal.SIGPROF}",
+        f"signal {signal.SIGALRM}",
+    ):
         return TIMED_OUT, test
     if what in (NOT_REACHED, NOT_PYTHON, ONLY_BY_IMPORT):
         return what, ""
     return (SURVIVED, "") if what == ENDED else (KILLED, test)
 
 
-# ---- which test calls what -----------------------------------------------------------------------------------
+# ---- which test calls what
 
 
 class Calls:
-    """Notes which functions of the modules are entered, by a trace function that looks at calls only."""
+    """Notes which functions of the modules are entered, by a trace function that looks at calls
+    only.
+    """
 
     def __init__(self, root: Path, modules: Sequence[str]) -> None:
         self.paths = {str((root / module).resolve()): module for module in modules}
@@ -110,19 +141,25 @@ class Calls:
 
 
 def outermost(qualname: str) -> str:
-    """`Class.method` of `Class.method.<locals>.inner`; the same word that `mutants.py` has for it."""
+    """`Class.method` of `Class.method.<locals>.inner`; the same word that `mutants.py` has for
+    it.
+    """
     name = qualname.partition(".<locals>")[0]
     return IMPORT_TIME if "<" in name else name
 
 
-# ---- the session ---------------------------------------------------------------------------------------------
+# ---- the session
 
 
 class Session:
-    """A pytest plugin: collects as always, and instead of running the tests hands them to `body`."""
+    """A pytest plugin: collects as always, and instead of running the tests hands them to
+    `body`.
+    """
 
     def __init__(self, calls: Calls, kept: Path, body: Callable[[Tests, Session], None]) -> None:
-        """`kept`: a file for what the run without a mutant has told; it is right for as long as nothing changes."""
+        """`kept`: a file for what the run without a mutant has told; it is right for as long as
+        nothing changes.
+        """
         self.calls = calls
         self.kept = kept
         self.body = body
@@ -143,7 +180,8 @@ class Session:
         if self.broken:
             raise pytest.UsageError(self.broken)
         tests = Tests(list(session.items), at_import=self.calls.taken())
-        self.functions = functions_of(self.calls.paths)  # before anything is forked: that hides objects from the collector
+        # Before anything is forked: that hides objects from the collector.
+        self.functions = functions_of(self.calls.paths)
         self._baseline(tests)
         self.body(tests, self)
         return True
@@ -172,7 +210,9 @@ class Session:
             told = done.said
             failed = [nodeid for nodeid, bad, *_ in told if bad]
             if failed or done.ended or len(told) != len(tests.items):
-                raise pytest.UsageError(f"without a mutant these tests fail: {', '.join(failed) or 'the run broke off'}")
+                raise pytest.UsageError(
+                    f"without a mutant these tests fail: {', '.join(failed) or 'the run broke off'}"
+                )
             self.kept.write_text(json.dumps(told))
         for nodeid, _, seconds, calls in told:
             tests.seconds[nodeid] = seconds
@@ -188,7 +228,8 @@ class Session:
             except SyntaxError:
                 say((NOT_PYTHON, ""))
                 return
-            except ValueError:  # it uses other names of what is around it: a function object can't take that
+            except ValueError:
+                # It uses other names of what is around it: a function object can't take that.
                 say((ONLY_BY_IMPORT, ""))
                 return
             for item in items:
@@ -214,7 +255,9 @@ def functions_of(paths: Iterable[str]) -> dict[str, list[FunctionType]]:
 
 
 def put_in_place(functions: Sequence[FunctionType], mutant: Mutant) -> None:
-    """Every function object gets the mutant's code: whoever holds the function, holds the mutant, inner functions and all."""
+    """Every function object gets the mutant's code: whoever holds the function, holds the mutant,
+    inner functions and all.
+    """
     whole = compile(mutant.source, mutant.module, "exec", dont_inherit=True)
     changed = next(code for code in codes_in(whole) if code.co_qualname == mutant.function)
     for one in functions:

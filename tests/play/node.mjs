@@ -17,9 +17,9 @@ python.unpackArchive(new Uint8Array(readFileSync(new URL("../../build/play/sourc
 console.log(python.runPython(`
 import importlib, time
 importlib.invalidate_caches()
-from pinfold.chaos.explorer.check import check_world
-from pinfold.chaos.explorer.world_file import load_world
-from pinfold.chaos.simulator import simulate
+from pinfold.verify.checker.check import check_world
+from pinfold.verify.checker.world_file import load_world
+from pinfold.verify.simulator import simulate
 
 checked = check_world(load_world("held_group"))
 run = simulate(7, steps=60, profile="calm")

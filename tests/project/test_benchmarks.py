@@ -1,4 +1,6 @@
-"""The parts of `make bench` at tiny sizes, without servers of others: our figures come out, and what is absent is named."""
+"""The parts of `make bench` at tiny sizes, without servers of others: our figures come out, and
+what is absent is named.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +29,13 @@ def side(name: str, rates: list[int], turns: list[str]) -> Side:
 
 def test_two_sides_take_turns_and_the_ratio_is_that_of_neighbours() -> None:
     turns: list[str] = []
-    line = compare("x", side("ours", [9, 10, 40, 30], turns), side("peer", [9, 20, 40, 90], turns), rounds=3, bar=0.5)
+    line = compare(
+        "x",
+        side("ours", [9, 10, 40, 30], turns),
+        side("peer", [9, 20, 40, 90], turns),
+        rounds=3,
+        bar=0.5,
+    )
     assert turns == ["ours", "peer", "peer", "ours", "ours", "peer", "peer", "ours"]
     told = line.told()
     assert told["ratio"] == {"min": 0.3333, "median": 0.5, "max": 1.0}
@@ -37,7 +45,11 @@ def test_two_sides_take_turns_and_the_ratio_is_that_of_neighbours() -> None:
 
 def test_without_a_peer_our_figures_stand_alone() -> None:
     line = compare("x", side("ours", [1, 2, 3], []), None, rounds=2, bar=0.5)
-    assert (line.told()["peer"], line.told()["met"], line.told()["ours"]["per_s"]) == (None, None, 2.5)
+    assert (line.told()["peer"], line.told()["met"], line.told()["ours"]["per_s"]) == (
+        None,
+        None,
+        2.5,
+    )
     assert "|x|2.5|-|-|" in "".join(show.text("x", Found("", [line]))).replace(" ", "")
 
 
@@ -53,7 +65,13 @@ def test_the_engine_workload_counts_every_chunk_of_a_full_cache():
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("section", "missing"),
-    [("cache_rate", "redis"), ("metadata_rate", "etcd"), ("step_rate", "vLLM"), ("wire_rate", ""), ("growth", "")],
+    [
+        ("cache_rate", "redis"),
+        ("metadata_rate", "etcd"),
+        ("step_rate", "vLLM"),
+        ("wire_rate", ""),
+        ("growth", ""),
+    ],
 )
 def test_each_section_gives_our_figures_and_says_how_to_get_what_is_not_here(
     section: str, missing: str, monkeypatch: pytest.MonkeyPatch

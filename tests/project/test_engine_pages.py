@@ -15,4 +15,8 @@ def test_the_table_has_each_adapter_and_the_version_that_is_tested():
     for engine, module in ADAPTERS.items():
         [tested] = found(r"TESTED: Final = (.*)", f"pinfold/engines/{module}")
         documented = found(rf"\({engine}\.md\) \| (\d[\w.]+) \|", "docs/engines/README.md")
-        assert found(rf"{engine}=(\d[\w.]+)", "tests/engines/run") == documented == re.findall(r'"(.*?)"', tested)
+        assert (
+            found(rf"{engine}=(\d[\w.]+)", "tests/engines/run")
+            == documented
+            == re.findall(r'"(.*?)"', tested)
+        )

@@ -12,7 +12,7 @@ import pytest
 
 from pinfold.backends.metadata.memory import MemoryStore
 from pinfold.backends.tiers.ssd import disk_of_a_node
-from pinfold.core.directory.policies import POLICIES, lru
+from pinfold.core.directory.policy.policies import POLICIES, lru
 from pinfold.core.directory.state import RECORD_TYPES
 from pinfold.core.events import Tick
 from pinfold.core.ids import Key, Layout
@@ -21,14 +21,26 @@ ROOT = Path(__file__).resolve().parents[2]
 
 
 def test_embedding_example_ends_with_every_invariant_holding() -> None:
-    ran = subprocess.run([sys.executable, "examples/embed.py"], cwd=ROOT, capture_output=True, text=True, timeout=60, check=False)
+    ran = subprocess.run(
+        [sys.executable, "examples/embed.py"],
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
     assert ran.returncode == 0, ran.stderr
     assert ran.stdout.splitlines()[-1] == "1 group in the store, 0 holds: every invariant holds"
     assert "evict: Pinned" in ran.stdout
 
 
 def test_first_client_example_runs() -> None:
-    program = (ROOT / "docs" / "client.md").read_text(encoding="utf-8").split("```python\n")[1].partition("```")[0]
+    program = (
+        (ROOT / "docs" / "client.md")
+        .read_text(encoding="utf-8")
+        .split("```python\n")[1]
+        .partition("```")[0]
+    )
     assert "assert " in program
     exec(program, {})  # noqa: S102  it is our own page
 
@@ -36,13 +48,22 @@ def test_first_client_example_runs() -> None:
 def test_client_example_hits_on_its_second_run(tmp_path: Path) -> None:
     pytest.importorskip("torch", reason="it keeps tensors, and there is no torch: make torch")
     text = (ROOT / "docs" / "client.md").read_text(encoding="utf-8")
-    program = "import hashlib" + text.partition("```python\nimport hashlib")[2].partition("```")[0].replace("4GiB", "64MiB")
+    program = "import hashlib" + text.partition("```python\nimport hashlib")[2].partition("```")[
+        0
+    ].replace("4GiB", "64MiB")
     told = program.replace("    kv = compute(", "    print('computes'); kv = compute(")
     outputs = [
-        subprocess.run([sys.executable, "-c", told], cwd=tmp_path, env={**os.environ, "PYTHONPATH": str(ROOT)}, check=True,
-                       capture_output=True, text=True, timeout=120).stdout
+        subprocess.run(
+            [sys.executable, "-c", told],
+            cwd=tmp_path,
+            env={**os.environ, "PYTHONPATH": str(ROOT)},
+            check=True,
+            capture_output=True,
+            text=True,
+            timeout=120,
+        ).stdout
         for _ in range(2)
-    ]  # fmt: skip
+    ]
     assert outputs == ["computes\n", ""]
 
 
@@ -67,12 +88,19 @@ def test_embedding_example_starts_from_an_empty_or_existing_store() -> None:
     for term in (1, 2):
         store.reopen()
         turns = Turns()
-        names: dict[str, Any] = {"my_store": store, "my_wire": turns, "serving": turns, "now": lambda: 1_000}
+        names: dict[str, Any] = {
+            "my_store": store,
+            "my_wire": turns,
+            "serving": turns,
+            "now": lambda: 1_000,
+        }
         exec(program, names)  # noqa: S102  it is our own page
         assert store.term == store.load()["meta"]["meta"].term == term
 
 
-def test_the_page_on_backends_says_how_they_are_handed_in(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_page_on_backends_says_how_they_are_handed_in(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setitem(POLICIES, "largest", lru)  # so that the page's is gone afterwards
     text = (ROOT / "docs" / "backends.md").read_text(encoding="utf-8")

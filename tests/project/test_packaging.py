@@ -1,4 +1,6 @@
-"""What is built from the tree is what is in the tree, and its bare installation needs attrs alone."""
+"""What is built from the tree is what is in the tree, and its bare installation needs attrs
+alone.
+"""
 
 import os
 import re
@@ -24,15 +26,32 @@ LINKS = {path.name: os.readlink(path) for path in (ROOT / "pinfold").iterdir() i
 
 def modules() -> set[str]:
     """Each module of each package, as the path it has once it is installed."""
-    linked = {f"pinfold/{path.relative_to(ROOT).as_posix()}" for name in LINKS for path in (ROOT / name).rglob("*.py")}
-    return linked | {path.relative_to(ROOT).as_posix() for path in (ROOT / "pinfold").rglob("*.py") if path.resolve() == path}
+    linked = {
+        f"pinfold/{path.relative_to(ROOT).as_posix()}"
+        for name in LINKS
+        for path in (ROOT / name).rglob("*.py")
+    }
+    return linked | {
+        path.relative_to(ROOT).as_posix()
+        for path in (ROOT / "pinfold").rglob("*.py")
+        if path.resolve() == path
+    }
 
 
 def build(hook: str, source: Path, out: Path) -> Path:
-    """Run one build hook of setuptools in `source`, without a network, and return the file that it made."""
+    """Run one build hook of setuptools in `source`, without a network, and return the file that it
+    made.
+    """
     out.mkdir()
     call = f"from setuptools.build_meta import {hook} as hook; hook({str(out)!r})"
-    run = subprocess.run([sys.executable, "-c", call], cwd=source, capture_output=True, text=True, timeout=120, check=False)
+    run = subprocess.run(
+        [sys.executable, "-c", call],
+        cwd=source,
+        capture_output=True,
+        text=True,
+        timeout=120,
+        check=False,
+    )
     assert run.returncode == 0, run.stdout + run.stderr
     (made,) = out.iterdir()
     return made
@@ -40,7 +59,9 @@ def build(hook: str, source: Path, out: Path) -> Path:
 
 @pytest.fixture(scope="module")
 def sdist(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The unpacked sdist of a copy of the tree in which each symbolic link is a text file, as in a ZIP file."""
+    """The unpacked sdist of a copy of the tree in which each symbolic link is a text file, as in a
+    ZIP file.
+    """
     tmp = tmp_path_factory.mktemp("packaging")
     tree = tmp / "tree"
     tree.mkdir()
@@ -50,12 +71,18 @@ def sdist(tmp_path_factory: pytest.TempPathFactory) -> Path:
     shutil.copy(__file__, tree / "tests")  # setuptools would take it, without what it needs
     for folder in ("pinfold", "specs", *LINKS):
         if folder != "worlds":
-            shutil.copytree(ROOT / folder, tree / folder, symlinks=True, ignore=shutil.ignore_patterns("__pycache__"))
+            shutil.copytree(
+                ROOT / folder,
+                tree / folder,
+                symlinks=True,
+                ignore=shutil.ignore_patterns("__pycache__"),
+            )
     for name, target in LINKS.items():
         (tree / "pinfold" / name).unlink()
         (tree / "pinfold" / name).write_text(target)
     with tarfile.open(build("build_sdist", tree, tmp / "sdist")) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # absent before Python 3.11.4
+        # Absent before Python 3.11.4.
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)
         archive.extractall(tmp / "unpacked")
     (unpacked,) = (tmp / "unpacked").iterdir()
     return unpacked
@@ -88,7 +115,12 @@ def test_pyproject_lists_every_package() -> None:
 
 
 def test_the_sdist_has_the_packages_and_what_builds_them(sdist: Path) -> None:
-    assert {path.name for path in sdist.iterdir() if path.is_dir()} == {"pinfold", "pinfold.egg-info", "specs", *LINKS} - {"worlds"}
+    assert {path.name for path in sdist.iterdir() if path.is_dir()} == {
+        "pinfold",
+        "pinfold.egg-info",
+        "specs",
+        *LINKS,
+    } - {"worlds"}
 
 
 def test_the_wheel_has_each_module_once_and_nothing_else(wheel: Path) -> None:
@@ -106,7 +138,9 @@ def test_chaos_example_passes_with_the_wheel(wheel: Path, tmp_path: Path) -> Non
     assert len(example.splitlines()) <= 15
     (tmp_path / "test_partition.py").write_text(example)
     command = [sys.executable, "-m", "pytest", "test_partition.py"]
-    run = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
+    run = subprocess.run(
+        command, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False
+    )
     assert run.returncode == 0, run.stdout
 
 
@@ -115,12 +149,18 @@ def test_the_wheel_checks_its_worlds(wheel: Path, tmp_path: Path) -> None:
         archive.extractall(tmp_path)
     run = subprocess.run(
         [sys.executable, "-m", "pinfold", "check", "--world", "held_group", "--json"],
-        cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False,
-    )  # fmt: skip
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
     assert run.returncode == 0, run.stderr
 
 
-def test_the_core_of_the_wheel_imports_with_attrs_and_nothing_else(wheel: Path, tmp_path: Path) -> None:
+def test_the_core_of_the_wheel_imports_with_attrs_and_nothing_else(
+    wheel: Path, tmp_path: Path
+) -> None:
     with zipfile.ZipFile(wheel) as archive:
         archive.extractall(tmp_path)
     for package in (attr, attrs):
@@ -141,17 +181,25 @@ def test_the_core_of_the_wheel_imports_with_attrs_and_nothing_else(wheel: Path, 
 
 def python(*arguments: str, **environment: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        [sys.executable, *arguments], capture_output=True, text=True, timeout=60, cwd=ROOT, check=False,
+        [sys.executable, *arguments],
+        capture_output=True,
+        text=True,
+        timeout=60,
+        cwd=ROOT,
+        check=False,
         env=os.environ | environment,
-    )  # fmt: skip
+    )
 
 
 @pytest.mark.parametrize("library", ["click", "zmq", "lmdb", "msgspec", "numpy"])
-def test_a_missing_library_is_one_sentence_that_names_the_extra(library: str, tmp_path: Path) -> None:
+def test_a_missing_library_is_one_sentence_that_names_the_extra(
+    library: str, tmp_path: Path
+) -> None:
     command = "node" if library == "numpy" else "directory"
     script = (
         f"import sys; sys.modules[{library!r}] = None\n"
-        f"from pinfold.cli import main\nsys.exit(main([{command!r}, '--data', {str(tmp_path)!r}, '--bind', 'tcp://127.0.0.1:0']))"
+        f"from pinfold.cli import main\nsys.exit(main([{command!r}, '--data', {str(tmp_path)!r}, "
+        "'--bind', 'tcp://127.0.0.1:0']))"
     )
     ended = python("-c", script)
     assert ended.returncode == 2
@@ -162,7 +210,8 @@ def test_a_missing_library_is_one_sentence_that_names_the_extra(library: str, tm
 
 
 @pytest.mark.parametrize(
-    ("command", "code", "said"), [("--help", 0, "  doctor "), ("config show", 0, "[node]"), ("doctor", 1, "fail  lmdb")]
+    ("command", "code", "said"),
+    [("--help", 0, "  doctor "), ("config show", 0, "[node]"), ("doctor", 1, "fail  lmdb")],
 )
 def test_help_settings_and_doctor_need_click_alone(command: str, code: int, said: str) -> None:
     script = (
@@ -182,10 +231,18 @@ def test_each_extra_is_in_all_but_for_the_peers_and_in_the_readme() -> None:
     extras = PYPROJECT["project"]["optional-dependencies"]
 
     def reach(name: str) -> set[str]:
-        inner = {part for line in extras[name] for found in re.findall(r"^pinfold\[(.+)]$", line) for part in found.split(",")}
+        inner = {
+            part
+            for line in extras[name]
+            for found in re.findall(r"^pinfold\[(.+)]$", line)
+            for part in found.split(",")
+        }
         return {name}.union(*map(reach, inner))
 
-    # Clients of other stores are for `make bench` alone, the site's tools for `make docs`, and a torch for CUDA has gigabytes.
+    # Clients of other stores are for `make bench` alone, the site's tools for `make docs`, and a
+    # torch for CUDA has gigabytes.
     assert reach("all") == set(extras) - {"bench", "docs", "torch", "transformers"}
-    rows = set(re.findall(r"^\| `(\w+)` \|", (ROOT / "docs" / "install.md").read_text(), re.MULTILINE))
+    rows = set(
+        re.findall(r"^\| `(\w+)` \|", (ROOT / "docs" / "install.md").read_text(), re.MULTILINE)
+    )
     assert rows == set(extras) - {"all"}

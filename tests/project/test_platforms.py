@@ -1,4 +1,7 @@
-"""Without Linux, the core imports and other entry points fail with one sentence. The other systems are simulated."""
+"""Without Linux, the core imports and other entry points fail with one sentence.
+
+The other systems are simulated.
+"""
 
 import subprocess
 import sys
@@ -26,9 +29,20 @@ sys.exit(main(["up"]))
 
 @pytest.mark.parametrize("platform", ["darwin", "win32"])
 def test_core_imports_and_the_rest_asks_for_linux(platform):
-    ran = subprocess.run([sys.executable, "-c", PROGRAM, platform], capture_output=True, text=True, timeout=120, check=False)
+    ran = subprocess.run(
+        [sys.executable, "-c", PROGRAM, platform],
+        capture_output=True,
+        text=True,
+        timeout=120,
+        check=False,
+    )
     assert (ran.stdout + ran.stderr).splitlines() == [
         f"{feature} needs Linux: use a container, a virtual machine or WSL 2"
-        for feature in ("pinfold.LocalCache", "pinfold.connect", "pinfold.engines", "pinfold: the command line")
+        for feature in (
+            "pinfold.LocalCache",
+            "pinfold.connect",
+            "pinfold.engines",
+            "pinfold: the command line",
+        )
     ]
     assert ran.returncode == 2

@@ -1,4 +1,7 @@
-"""The playground: in WebAssembly the machines say the same, and the page can be used. `make play` fetches what this needs."""
+"""The playground: in WebAssembly the machines say the same, and the page can be used.
+
+`make play` fetches what this needs.
+"""
 
 from __future__ import annotations
 
@@ -14,11 +17,11 @@ from typing import Any
 
 import pytest
 
-from pinfold.chaos.explorer.check import check_world
-from pinfold.chaos.explorer.world import World
-from pinfold.chaos.explorer.world_file import load_world
-from pinfold.chaos.look import go, look
-from pinfold.chaos.simulator import simulate
+from pinfold.verify.checker.check import check_world
+from pinfold.verify.checker.state_view import go, look
+from pinfold.verify.checker.world import World
+from pinfold.verify.checker.world_file import load_world
+from pinfold.verify.simulator import simulate
 
 HERE = Path(__file__).resolve().parents[1]
 ROOT = HERE.parent
@@ -34,7 +37,11 @@ def why_not() -> str:
         return "there is no node on the PATH"
     if not built.is_file():
         return "`make play` has not been run"
-    sources = [*(ROOT / "core").rglob("*.py"), *(ROOT / "chaos").rglob("*.py"), PLAY / "play.py"]
+    sources = [
+        *(ROOT / "core").rglob("*.py"),
+        *(ROOT / "pinfold/verify").rglob("*.py"),
+        PLAY / "play.py",
+    ]
     changed = max(path.stat().st_mtime for path in sources) > built.stat().st_mtime
     return "the code has changed since `make play`" if changed else ""
 
@@ -45,15 +52,23 @@ pytestmark = pytest.mark.skipif(bool(why_not()), reason=why_not())
 def node(script: str, *arguments: str) -> Any:
     """The last line that a script prints, which is JSON."""
     run = subprocess.run(
-        ["node", str(HERE / "play" / script), *arguments], capture_output=True, text=True, timeout=280, check=False
-    )  # fmt: skip
+        ["node", str(HERE / "play" / script), *arguments],
+        capture_output=True,
+        text=True,
+        timeout=280,
+        check=False,
+    )
     assert run.returncode == 0, run.stderr[-2_000:]
     return json.loads(run.stdout.splitlines()[-1])
 
 
 def test_in_webassembly_the_machines_say_what_they_say_here() -> None:
     said = node("node.mjs")
-    assert said["outcomes"] == {"": "FINE", "evicts_ignore_pins": "SAFETY", "evicts_ignore_refs": "SAFETY"}
+    assert said["outcomes"] == {
+        "": "FINE",
+        "evicts_ignore_pins": "SAFETY",
+        "evicts_ignore_refs": "SAFETY",
+    }
     checked = check_world(load_world("held_group"))
     assert (said["states"], said["steps"]) == (checked.states, checked.transitions)
     assert said["digest"] == simulate(7, steps=60, profile="calm").digest
@@ -65,7 +80,9 @@ def test_in_webassembly_the_machines_say_what_they_say_here() -> None:
 
 
 def test_what_a_visitor_has_to_fetch_is_small() -> None:
-    assert sum(path.stat().st_size for path in (PLAY / "files").iterdir()) < FILES_MB_MAX * 1_000_000
+    assert (
+        sum(path.stat().st_size for path in (PLAY / "files").iterdir()) < FILES_MB_MAX * 1_000_000
+    )
 
 
 class Quiet(SimpleHTTPRequestHandler):
@@ -86,7 +103,9 @@ def address(request) -> Iterator[str]:
 
 @pytest.mark.processes
 @pytest.mark.skipif(shutil.which("chromium") is None, reason="there is no chromium on the PATH")
-def test_a_visitor_clicks_goes_back_sends_an_address_breaks_a_rule_and_finds_a_disaster(address: str) -> None:
+def test_a_visitor_clicks_goes_back_sends_an_address_breaks_a_rule_and_finds_a_disaster(
+    address: str,
+) -> None:
     said = node("page.mjs", address, str(shutil.which("chromium")))
     assert said["errors"] == []
     assert len(said["story"]) == 5
@@ -105,10 +124,14 @@ def test_site_renders_diagrams_and_lesson_answers_offline(address):
     seen = node("site.mjs", address, str(shutil.which("chromium")))
     assert seen["errors"] == []
     pages = ("docs/architecture", "specs/lifecycle")
-    assert seen["diagrams"] == {page: (ROOT / f"{page}.md").read_text().count("```mermaid") for page in pages}
+    assert seen["diagrams"] == {
+        page: (ROOT / f"{page}.md").read_text().count("```mermaid") for page in pages
+    }
     assert seen["search"] == {
-        "how do I rotate keys": "#rotate-a-key", "k8s": "#kubernetes",
-        "replication": "#replication-and-migration", "sytemd": "#systemd",
+        "how do I rotate keys": "#rotate-a-key",
+        "k8s": "#kubernetes",
+        "replication": "#replication-and-migration",
+        "sytemd": "#systemd",
     }
     assert "deferred" in seen["answer"]
     assert not {"`", "*"} & set(seen["answer"])

@@ -31,7 +31,9 @@ PAGES = read(DOCS / "reference")
 
 
 def contexts(command=root, parent=None):
-    context = click.Context(command, parent, command.name if parent else "pinfold", terminal_width=78)
+    context = click.Context(
+        command, parent, command.name if parent else "pinfold", terminal_width=78
+    )
     yield context
     for name in command.list_commands(context) if isinstance(command, click.Group) else ():
         yield from contexts(command.get_command(context, name), context)
@@ -39,14 +41,20 @@ def contexts(command=root, parent=None):
 
 def methods():
     for kind in (pinfold.Connection, pinfold.AsyncConnection, pinfold.Writer):
-        yield from ((f"{kind.__name__}.{name}", value) for name, value in inspect.getmembers(kind) if not name.startswith("_"))
+        yield from (
+            (f"{kind.__name__}.{name}", value)
+            for name, value in inspect.getmembers(kind)
+            if not name.startswith("_")
+        )
 
 
 def test_the_reference_is_current(tmp_path):
     # A new process, because other tests register policies and define exception classes.
     subprocess.run([sys.executable, DOCS / "generate.py", tmp_path], check=True)
     fresh = read(tmp_path)
-    assert [name for name in fresh | PAGES if fresh.get(name) != PAGES.get(name)] == [], "run `make reference`"
+    assert [name for name in fresh | PAGES if fresh.get(name) != PAGES.get(name)] == [], (
+        "run `make reference`"
+    )
 
 
 def test_the_reference_lists_every_public_name():
@@ -57,7 +65,9 @@ def test_the_reference_lists_every_public_name():
         "metrics": [metric.name for metric in METRICS],
         "errors": [*REFUSALS, "CallFailed", "ConnectionEnded", "StoreFull", "TierFull"],
     }
-    assert [name for page, names in expected.items() for name in names if f"`{name}`" not in PAGES[page]] == []
+    assert [
+        name for page, names in expected.items() for name in names if f"`{name}`" not in PAGES[page]
+    ] == []
 
 
 def test_every_setting_has_a_description():
@@ -73,20 +83,31 @@ def test_every_public_class_and_method_has_a_docstring():
 
 @pytest.mark.parametrize("package", [pinfold, pinfold.testing])
 def test_all_lists_every_exported_class_and_function(package):
-    assert {name for name, value in vars(package).items() if callable(value) and name[0] != "_"} <= set(package.__all__)
+    assert {
+        name for name, value in vars(package).items() if callable(value) and name[0] != "_"
+    } <= set(package.__all__)
 
 
 def test_the_types_that_calls_return_are_exported():
-    pending = [typing.get_type_hints(getattr(value, "fget", value))["return"] for _, value in methods()]
+    pending = [
+        typing.get_type_hints(getattr(value, "fget", value))["return"] for _, value in methods()
+    ]
     found = set()
     while pending:
         kind = pending.pop()
         pending += typing.get_args(kind)
         if inspect.isclass(kind) and kind.__module__.startswith("pinfold") and kind not in found:
             found.add(kind)
-            pending += typing.get_type_hints(kind).values() if attrs.has(kind) and kind is not pinfold.ClientConfig else ()
+            pending += (
+                typing.get_type_hints(kind).values()
+                if attrs.has(kind) and kind is not pinfold.ClientConfig
+                else ()
+            )
     assert {pinfold.GotGroup, pinfold.CopyLine} <= found
-    assert sorted(kind.__name__ for kind in found if getattr(pinfold, kind.__name__, None) is not kind) == []
+    assert (
+        sorted(kind.__name__ for kind in found if getattr(pinfold, kind.__name__, None) is not kind)
+        == []
+    )
 
 
 def test_help_groups_the_commands_and_cuts_off_no_summary():
@@ -96,11 +117,18 @@ def test_help_groups_the_commands_and_cuts_off_no_summary():
     assert sorted(re.findall(r"^  ([\w-]+)  ", "\n".join(sections), re.MULTILINE)) == sorted(HOMES)
     for context in others:
         summary = context.command.help.splitlines()[0]
-        assert f"  {summary}\n" in context.parent.get_help() + "\n", "start the docstring with one short sentence"
+        assert f"  {summary}\n" in context.parent.get_help() + "\n", (
+            "start the docstring with one short sentence"
+        )
 
 
 def test_every_option_has_help():
-    options = [each for context in contexts() for each in context.command.params if isinstance(each, click.Option)]
+    options = [
+        each
+        for context in contexts()
+        for each in context.command.params
+        if isinstance(each, click.Option)
+    ]
     assert [each.opts for each in options if not each.help and not each.hidden] == []
 
 

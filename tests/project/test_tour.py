@@ -25,4 +25,7 @@ def test_the_code_of_the_tour_says_what_the_tour_says() -> None:
     sessions, opened, refusal = said(real)
     assert sessions == "sessions"
     assert opened.startswith("SessionOpened(session=1, ")
-    assert refusal == "NoSpace; no node is accepting new groups: see `pinfold status`; row EVICTED/CREATE; check has_room"
+    assert refusal == (
+        "NoSpace; no node is accepting new groups: see `pinfold status`; row EVICTED/CREATE; "
+        "check has_room"
+    )

@@ -19,17 +19,34 @@ from pinfold.core.events import Message
 from pinfold.core.ids import CopyId, Peer, Tier
 from pinfold.core.plain import fields_of
 from pinfold.transport import base, codec, envelope
-from pinfold.transport.base import KIB, MIB, BadBytes, Limits, MisuseError, Oversize, UnknownType, WrongVersion
+from pinfold.transport.base import (
+    KIB,
+    MIB,
+    BadBytes,
+    Limits,
+    MisuseError,
+    Oversize,
+    UnknownType,
+    WrongVersion,
+)
+from pinfold.transport.buffers import Spots, land
 from pinfold.transport.codec import decode, encode, finish, open_envelope, open_parcel, parcel
 from pinfold.transport.envelope import MESSAGE_TYPES, PAYLOAD_FIELDS, PREFIX, TYPES, Hello
-from pinfold.transport.landing import Spots, land
-from tests.any_value import any_value
+from tests.support.strategies import any_value
 
 SMALL = Limits(
-    head_bytes_max=4 * KIB, frame_bytes_max=16 * KIB, message_bytes_max=64 * KIB, outbox_bytes_max=64 * KIB,
-    assembly_bytes_max=64 * KIB, frame_bytes=1 * KIB, small_block_bytes=512, blocks_max=100, name_chars_max=20,
-    parcel_bytes=1 * KIB, parcel_messages_max=3,
-)  # fmt: skip
+    head_bytes_max=4 * KIB,
+    frame_bytes_max=16 * KIB,
+    message_bytes_max=64 * KIB,
+    outbox_bytes_max=64 * KIB,
+    assembly_bytes_max=64 * KIB,
+    frame_bytes=1 * KIB,
+    small_block_bytes=512,
+    blocks_max=100,
+    name_chars_max=20,
+    parcel_bytes=1 * KIB,
+    parcel_messages_max=3,
+)
 COPY = CopyId(0, 7, 1)
 
 
@@ -47,10 +64,14 @@ any_message = st.one_of([messages(kind) for kind in TYPES.values()])
 def as_bytes(message: Any) -> Any:
     """The message with its payload as bytes, for comparison."""
     name = PAYLOAD_FIELDS[type(message)]
-    return attrs.evolve(message, **{name: tuple(map(bytes, getattr(message, name)))}) if name else message
+    return (
+        attrs.evolve(message, **{name: tuple(map(bytes, getattr(message, name)))})
+        if name
+        else message
+    )
 
 
-# ---- round trips ---------------------------------------------------------------------------------------------
+# ---- round trips
 
 
 @pytest.mark.parametrize("kind", TYPES.values(), ids=TYPES)
@@ -72,7 +93,9 @@ def test_the_registry_is_everything_that_can_travel() -> None:
 
 
 def write(*data: Any) -> requests.Write:
-    return requests.Write(Peer("client/a"), "t", COPY, tuple(range(len(data))), (0,) * len(data), data)
+    return requests.Write(
+        Peer("client/a"), "t", COPY, tuple(range(len(data))), (0,) * len(data), data
+    )
 
 
 def test_small_blocks_share_frames_and_large_ones_travel_alone() -> None:
@@ -124,7 +147,7 @@ def test_a_parcel_has_so_many_messages_and_no_more() -> None:
         open_parcel(parcel([one] * 4), limits=SMALL)
 
 
-# ---- what is refused -----------------------------------------------------------------------------------------
+# ---- what is refused
 
 
 @pytest.mark.parametrize(
@@ -144,7 +167,13 @@ def test_a_value_that_cannot_travel_is_the_senders_own_error(value: Any) -> None
 
 
 def head_of(tag: str, source: str, store: str, groups: Any, plain: Any, *more: Any) -> bytes:
-    return parcel([msgspec.msgpack.encode((source, store, [], groups, int(bool(groups)), (tag, plain), *more))])
+    return parcel(
+        [
+            msgspec.msgpack.encode(
+                (source, store, [], groups, int(bool(groups)), (tag, plain), *more)
+            )
+        ]
+    )
 
 
 GOOD = encode(write(bytes(65 * KIB)), "client/a")
@@ -186,7 +215,7 @@ PLAIN = msgspec.msgpack.decode(open_parcel(GOOD[0])[0])[5][1]
         ([PREFIX + b"\x00\x00\x00\x02x"], BadBytes),
         ([parcel([])], BadBytes),
     ],
-)  # fmt: skip
+)
 def test_foreign_frames_are_refused_by_name(frames: list[Any], error: type[PeerError]) -> None:
     with pytest.raises(error):
         decode(frames)
@@ -198,14 +227,23 @@ def test_announced_sizes_are_refused_before_the_payload_is_there() -> None:
 
 
 def test_what_is_too_large_is_not_sent_either() -> None:
-    block, whole, count = write(bytes(17 * KIB)), write(*[bytes(15 * KIB)] * 5), write(*[b"x"] * 101)
+    block, whole, count = (
+        write(bytes(17 * KIB)),
+        write(*[bytes(15 * KIB)] * 5),
+        write(*[b"x"] * 101),
+    )
     for message in (block, whole, count, attrs.evolve(write(), token="x" * 5000)):
         with pytest.raises(Oversize):
             encode(message, "client/a", limits=SMALL)
 
 
-WRONG_LIMITS = (("frame_bytes_max", 1), ("assembly_bytes_max", MIB), ("head_bytes_max", 99 * MIB), ("small_block_bytes", 2 * MIB),
-                ("outboxes_bytes_max", MIB))  # fmt: skip
+WRONG_LIMITS = (
+    ("frame_bytes_max", 1),
+    ("assembly_bytes_max", MIB),
+    ("head_bytes_max", 99 * MIB),
+    ("small_block_bytes", 2 * MIB),
+    ("outboxes_bytes_max", MIB),
+)
 
 
 def test_limits_that_contradict_each_other_are_refused() -> None:
@@ -218,7 +256,9 @@ def test_a_deep_or_greedy_head_costs_no_more_than_its_bytes() -> None:
     before = sys.getallocatedblocks()
     for size in (0xFFFF, 0xFFFFFFFF):
         with pytest.raises(BadBytes):
-            decode([parcel([b"\x96\xa1a\xa0\x90\x90\x00\x92\xa5Write\xdd" + size.to_bytes(4, "big")])])
+            decode(
+                [parcel([b"\x96\xa1a\xa0\x90\x90\x00\x92\xa5Write\xdd" + size.to_bytes(4, "big")])]
+            )
     assert sys.getallocatedblocks() - before < 1_000
 
 
@@ -231,7 +271,9 @@ def test_random_frames_are_a_typed_error(frames: list[bytes]) -> None:
 
 
 @given(any_message, st.data())
-def test_a_mutated_message_is_decoded_or_refused_and_never_crashes(message: Any, data: st.DataObject) -> None:
+def test_a_mutated_message_is_decoded_or_refused_and_never_crashes(
+    message: Any, data: st.DataObject
+) -> None:
     frames = [bytearray(frame) for frame in encode(message, "client/a")]
     frame = data.draw(st.sampled_from(frames))
     for _ in range(data.draw(st.integers(1, 4))):
@@ -246,7 +288,14 @@ def test_a_mutated_message_is_decoded_or_refused_and_never_crashes(message: Any,
     encode(got, source)  # whatever was let in is whole
 
 
-leaves = st.none() | st.booleans() | st.integers(-(2**63), 2**64 - 1) | st.floats() | st.text() | st.binary()
+leaves = (
+    st.none()
+    | st.booleans()
+    | st.integers(-(2**63), 2**64 - 1)
+    | st.floats()
+    | st.text()
+    | st.binary()
+)
 
 
 @given(st.recursive(leaves, st.lists), st.sampled_from(list(TYPES)))
@@ -276,7 +325,7 @@ def test_an_order_keeps_the_class_of_its_body() -> None:
     assert decode(encode(order, "directory/0")) == ("directory/0", order)
 
 
-# ---- landing -------------------------------------------------------------------------------------------------
+# ---- landing
 
 
 def test_landing_copies_blocks_one_after_the_other() -> None:
@@ -285,7 +334,10 @@ def test_landing_copies_blocks_one_after_the_other() -> None:
     assert target == b"\0\0\0abcd\0\0\0"
 
 
-@pytest.mark.parametrize(("target", "offset"), [(bytearray(3), 0), (bytearray(9), 6), (bytearray(9), -1), (b"readonly.", 0)])
+@pytest.mark.parametrize(
+    ("target", "offset"),
+    [(bytearray(3), 0), (bytearray(9), 6), (bytearray(9), -1), (b"readonly.", 0)],
+)
 def test_landing_out_of_bounds_is_refused_and_writes_nothing(target: Any, offset: int) -> None:
     before = bytes(target)
     with pytest.raises(MisuseError):

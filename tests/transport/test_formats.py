@@ -1,4 +1,7 @@
-"""Released messages and records change only compatibly. `released_schema.json` describes protocol 8 and record format 6."""
+"""Released messages and records change only compatibly.
+
+`released_schema.json` describes protocol 8 and record format 6.
+"""
 
 import json
 from enum import Enum
@@ -27,7 +30,9 @@ def describe(hint, schema, path):
         schema[f"union {path}"] = names
         return "union"
     if attrs.has(hint):
-        fields = [field for field in plain.fields_of(hint) if field[0] not in plain.added_fields(hint)]
+        fields = [
+            field for field in plain.fields_of(hint) if field[0] not in plain.added_fields(hint)
+        ]
         schema[f"class {hint.__name__}"] = [
             describe(kind, schema, f"{hint.__name__}.{name}") + f" {name}" for name, kind in fields
         ]
@@ -40,7 +45,12 @@ def describe(hint, schema, path):
 
 def current_schema():
     schema = {}
-    for kind in (*RECORD_TYPES.values(), *CONTROLS, *FROM_CALLERS, *get_args(NodeRequest | HaveRead | ClientMessage)):
+    for kind in (
+        *RECORD_TYPES.values(),
+        *CONTROLS,
+        *FROM_CALLERS,
+        *get_args(NodeRequest | HaveRead | ClientMessage),
+    ):
         describe(kind, schema, "")
     return schema
 
@@ -50,5 +60,11 @@ def test_released_types_only_grow(category):
     current = current_schema()
     for name, released in RELEASED.items():
         if name.startswith(category):
-            kept = current[name] if category == "class" else [member for member in current[name] if member in released]
-            assert kept == released, f"{name} changed incompatibly: append new fields with `plain.added(default)`"
+            kept = (
+                current[name]
+                if category == "class"
+                else [member for member in current[name] if member in released]
+            )
+            assert kept == released, (
+                f"{name} changed incompatibly: append new fields with `plain.added(default)`"
+            )

@@ -32,7 +32,10 @@ def pair(**options: Any) -> tuple[InprocWire, Port]:
 
 def balanced(wire: InprocWire) -> bool:
     c = wire.counters
-    return c.sent + c.duplicated == c.delivered + c.lost + c.cut + c.unreachable + c.refused_full + wire.in_flight
+    return (
+        c.sent + c.duplicated
+        == c.delivered + c.lost + c.cut + c.unreachable + c.refused_full + wire.in_flight
+    )
 
 
 def tokens(wire: InprocWire, now_ms: int = 10**9) -> list[int]:
@@ -205,7 +208,9 @@ def test_pump_runs_conversations_and_stops_those_without_end() -> None:
 
 def test_through_the_codec_bytes_arrive_as_views_and_what_cannot_travel_is_refused() -> None:
     wire, a = pair(through_codec=True)
-    write = requests.Write(Peer("a"), "t", CopyId(0, 1, 0), (0, 1), (7, 8), (b"abc", bytearray(b"de")))
+    write = requests.Write(
+        Peer("a"), "t", CopyId(0, 1, 0), (0, 1), (7, 8), (b"abc", bytearray(b"de"))
+    )
     a.send("b", write)
     a.send("b", orders.Order(0, 1, 1, 1, orders.Free(CopyId(0, 1, 0))))
     first, second = wire.due(0)
@@ -217,7 +222,13 @@ def test_through_the_codec_bytes_arrive_as_views_and_what_cannot_travel_is_refus
 
 
 def test_faults_that_make_no_sense_are_refused() -> None:
-    for wrong in ({"loss": 1.1}, {"duplicate": -0.1}, {"delay_ms": (5, 1)}, {"delay_ms": (-1, 1)}, {"reorder_ms": -1}):
+    for wrong in (
+        {"loss": 1.1},
+        {"duplicate": -0.1},
+        {"delay_ms": (5, 1)},
+        {"delay_ms": (-1, 1)},
+        {"reorder_ms": -1},
+    ):
         with pytest.raises(ValueError, match=r"probabilities|delays"):
             Faults(**wrong)  # type: ignore[arg-type]
 
@@ -245,7 +256,12 @@ def test_the_same_seed_gives_the_same_run_under_any_hash_seed() -> None:
     def run(hash_seed: str) -> str:
         env = os.environ | {"PYTHONHASHSEED": hash_seed, "PYTHONPATH": str(ROOT)}
         return subprocess.run(
-            [sys.executable, "-c", SCRIPT], env=env, capture_output=True, text=True, timeout=60, check=True
+            [sys.executable, "-c", SCRIPT],
+            env=env,
+            capture_output=True,
+            text=True,
+            timeout=60,
+            check=True,
         ).stdout
 
     runs = {run(hash_seed) for hash_seed in ("0", "1", "4242")}
@@ -256,10 +272,20 @@ def test_the_same_seed_gives_the_same_run_under_any_hash_seed() -> None:
 
 @given(
     st.integers(0, 99),
-    st.builds(Faults, loss=st.floats(0, 1), duplicate=st.floats(0, 1), reorder=st.floats(0, 1), delay_ms=st.just((0, 9))),
-    st.lists(st.sampled_from(["send", "due", "next", "cut", "heal", "remove", "back"]), max_size=60),
+    st.builds(
+        Faults,
+        loss=st.floats(0, 1),
+        duplicate=st.floats(0, 1),
+        reorder=st.floats(0, 1),
+        delay_ms=st.just((0, 9)),
+    ),
+    st.lists(
+        st.sampled_from(["send", "due", "next", "cut", "heal", "remove", "back"]), max_size=60
+    ),
 )
-def test_every_message_is_accounted_for_and_time_never_goes_back(seed: int, faults: Faults, script: list[str]) -> None:
+def test_every_message_is_accounted_for_and_time_never_goes_back(
+    seed: int, faults: Faults, script: list[str]
+) -> None:
     wire, a = pair(seed=seed, faults=faults)
     gone = False
     for word in script:

@@ -1,4 +1,6 @@
-"""What a packer does is what the plain form says, for every type that travels or is stored; also for what was spoilt."""
+"""What a packer does is what the plain form says, for every type that travels or is stored; also
+for what was spoilt.
+"""
 
 from collections.abc import Iterator
 from typing import Any
@@ -14,7 +16,7 @@ from pinfold.core.plain import INT_MAX, PlainError, added, pack, unpack
 from pinfold.packing import Dialect, Packer
 from pinfold.testing.records import Sample
 from pinfold.transport.envelope import TYPES
-from tests.any_value import any_value
+from tests.support.strategies import any_value
 
 
 @define(frozen=True)
@@ -41,8 +43,24 @@ class Picky:
 
 KINDS = {kind.__name__: kind for kind in (*TYPES.values(), *RECORD_TYPES.values(), Sample, Frozen)}
 WRONG = (
-    None, True, 0, 7, -INT_MAX, -INT_MAX - 1, INT_MAX + 1, 2**64 - 1, 1.0, "", "x", b"", b"x", [], [1, 2], ["Pin", []], {"a": 1},
-)  # fmt: skip
+    None,
+    True,
+    0,
+    7,
+    -INT_MAX,
+    -INT_MAX - 1,
+    INT_MAX + 1,
+    2**64 - 1,
+    1.0,
+    "",
+    "x",
+    b"",
+    b"x",
+    [],
+    [1, 2],
+    ["Pin", []],
+    {"a": 1},
+)
 
 
 def spoilt(plain: Any) -> Iterator[Any]:
@@ -75,7 +93,9 @@ def test_a_packer_says_what_the_plain_form_says(kind: type) -> None:
         assert packer.decode(data) == value
         for plain in spoilt(pack(value)):
             data = msgspec.msgpack.encode(plain)
-            assert said(packer.decode, data) == said(lambda data: unpack(kind, msgspec.msgpack.decode(data)), data), plain
+            assert said(packer.decode, data) == said(
+                lambda data: unpack(kind, msgspec.msgpack.decode(data)), data
+            ), plain
 
     same()
 
@@ -91,18 +111,26 @@ def test_a_refusal_names_the_field() -> None:
     small = Sample("n", b"", 1, 1.0, True, CopyId(0, 1, 2))
     plain = list(pack(small))
     plain[5] = (0, "1", 2)
-    with pytest.raises(PlainError, match=r"^Sample\.copy: expected an integer of at most 63 bits, got '1'$"):
+    with pytest.raises(
+        PlainError, match=r"^Sample\.copy: expected an integer of at most 63 bits, got '1'$"
+    ):
         Packer(Sample).decode(msgspec.msgpack.encode(plain))
 
 
-@pytest.mark.parametrize("data", [b"", b"\xc1", b"\x91" * 100_000, b"\xdd\xff\xff\xff\xff", b"\x91\xa1\xff"])
+@pytest.mark.parametrize(
+    "data", [b"", b"\xc1", b"\x91" * 100_000, b"\xdd\xff\xff\xff\xff", b"\x91\xa1\xff"]
+)
 def test_what_is_no_messagepack_is_refused(data: bytes) -> None:
     with pytest.raises(PlainError):
         Packer(Sample).decode(data)
 
 
 def test_what_cannot_be_encoded_is_refused() -> None:
-    for wrong in (None, Sample("\ud800", b"", 1, 1.0, True, CopyId(0, 1, 2)), Sample("", b"", 1, 1.0, True, None)):  # type: ignore[arg-type]
+    for wrong in (
+        None,
+        Sample("\ud800", b"", 1, 1.0, True, CopyId(0, 1, 2)),
+        Sample("", b"", 1, 1.0, True, None),
+    ):  # type: ignore[arg-type]
         with pytest.raises(PlainError):
             Packer(Sample).encode(wrong)
 
@@ -163,5 +191,9 @@ def test_unknown_trailing_fields_are_ignored_only_in_messages():
 
 
 def test_protocol_8_gets_neither_added_fields_nor_new_classes():
-    assert Packer(Before).decode(Packer(After, Dialect.PROTOCOL_8).encode(After(1, inner=Before(2)))) == Before(1)
-    assert Packer(Before | Picky).decode(Packer(Before | Picky | Novel, Dialect.PROTOCOL_8).encode(Novel())) == Before(8)
+    assert Packer(Before).decode(
+        Packer(After, Dialect.PROTOCOL_8).encode(After(1, inner=Before(2)))
+    ) == Before(1)
+    assert Packer(Before | Picky).decode(
+        Packer(Before | Picky | Novel, Dialect.PROTOCOL_8).encode(Novel())
+    ) == Before(8)

@@ -1,4 +1,6 @@
-"""The tables behind the wires, without sockets: outboxes, seats, assemblies, and the states of a connection."""
+"""The tables behind the wires, without sockets: outboxes, seats, assemblies, and the states of a
+connection.
+"""
 
 from typing import Any
 
@@ -13,20 +15,48 @@ from pinfold.transport.base import KIB, BadBytes, Counters, Limits, Oversize
 from pinfold.transport.codec import compose, open_envelope, open_parcel
 from pinfold.transport.envelope import PREFIX, Envelope, Hello, Reject
 from pinfold.transport.links import Link, LinkState
-from pinfold.transport.queues import PART_BYTES, Assembler, Outbox, Seats, Shot, Total, labelled, owned, pack_part, unpack_part
+from pinfold.transport.queues import (
+    PART_BYTES,
+    Assembler,
+    Outbox,
+    Seats,
+    Shot,
+    Total,
+    labelled,
+    owned,
+    pack_part,
+    unpack_part,
+)
 
 LIMITS = Limits(
-    head_bytes_max=4 * KIB, frame_bytes_max=16 * KIB, message_bytes_max=64 * KIB, outbox_bytes_max=64 * KIB,
-    assembly_bytes_max=64 * KIB, frame_bytes=1 * KIB, small_block_bytes=512, outbox_messages_max=5, clients_max=3,
-    assembly_ms=100, connect_ms=100, greet_again_ms=10, clash_patience_ms=50, parcel_bytes=100, parcel_messages_max=3,
-)  # fmt: skip
+    head_bytes_max=4 * KIB,
+    frame_bytes_max=16 * KIB,
+    message_bytes_max=64 * KIB,
+    outbox_bytes_max=64 * KIB,
+    assembly_bytes_max=64 * KIB,
+    frame_bytes=1 * KIB,
+    small_block_bytes=512,
+    outbox_messages_max=5,
+    clients_max=3,
+    assembly_ms=100,
+    connect_ms=100,
+    greet_again_ms=10,
+    clash_patience_ms=50,
+    parcel_bytes=100,
+    parcel_messages_max=3,
+)
 
 
-# ---- outboxes ------------------------------------------------------------------------------------------------
+# ---- outboxes
 
 
-@given(st.lists(st.one_of(st.integers(1, 20_000), st.just("send"), st.just("clear")), max_size=40), st.integers(0, 2))
-def test_an_outbox_counts_right_keeps_order_and_stays_within_its_limits(script: list[Any], frames: int) -> None:
+@given(
+    st.lists(st.one_of(st.integers(1, 20_000), st.just("send"), st.just("clear")), max_size=40),
+    st.integers(0, 2),
+)
+def test_an_outbox_counts_right_keeps_order_and_stays_within_its_limits(
+    script: list[Any], frames: int
+) -> None:
     total = Total()
     box, waiting, sent, number = Outbox(LIMITS, total), [], [], 0
     for word in script:
@@ -40,7 +70,9 @@ def test_an_outbox_counts_right_keeps_order_and_stays_within_its_limits(script: 
             def send(shot: Shot, room: list[int] = room) -> bool:
                 room[0] -= 1
                 if room[0] >= 0:
-                    sent.extend(map(bytes, open_parcel(shot)) if shot.startswith(PREFIX) else [shot])
+                    sent.extend(
+                        map(bytes, open_parcel(shot)) if shot.startswith(PREFIX) else [shot]
+                    )
                 return room[0] >= 0
 
             before = len(sent)
@@ -86,7 +118,7 @@ def test_a_part_label_is_recognised_and_nothing_else_is() -> None:
             unpack_part(memoryview(foreign))
 
 
-# ---- seats ---------------------------------------------------------------------------------------------------
+# ---- seats
 
 
 def test_an_identity_has_one_connection_and_a_connection_one_identity() -> None:
@@ -119,13 +151,15 @@ def test_seats_are_given_away_only_when_their_connection_is_gone() -> None:
     assert len(seats) == 3
 
 
-# ---- assemblies ----------------------------------------------------------------------------------------------
+# ---- assemblies
 
 
 def framed(*data: bytes) -> tuple[Envelope, list[bytes]]:
     message = requests.Write(Peer("a"), "t", CopyId(0, 1, 0), (), (), data)
     envelope, payload = compose(message, "a", store="", limits=LIMITS, number=9)
-    return open_envelope(envelope, limits=LIMITS), [bytes(owned(shot)) for shot in labelled(payload, 9)]
+    return open_envelope(envelope, limits=LIMITS), [
+        bytes(owned(shot)) for shot in labelled(payload, 9)
+    ]
 
 
 def add(assembler: Assembler, shot: bytes, connection: str = "c") -> Any:
@@ -182,14 +216,16 @@ def test_incomplete_messages_are_bounded_in_bytes_and_in_time() -> None:
         assembler.begin("f", "a", framed(b"x" * KIB)[0], 0)
 
 
-# ---- connections ---------------------------------------------------------------------------------------------
+# ---- connections
 
 
 def link() -> Link:
     return Link(Peer("tcp://x"), LIMITS, Total(), 0)
 
 
-def test_a_link_greets_until_it_is_welcomed_and_believes_only_the_answer_to_its_last_greeting() -> None:
+def test_a_link_greets_until_it_is_welcomed_and_believes_only_the_answer_to_its_last_greeting() -> (
+    None
+):
     it = link()
     assert it.usable
     assert it.hello("me", 0) is None
@@ -221,12 +257,15 @@ def test_a_server_that_falls_silent_is_greeted_and_given_up_only_if_it_does_not_
     assert it.overdue(late + LIMITS.heartbeat_timeout_ms) is None
     again = late + 2 * LIMITS.heartbeat_timeout_ms
     assert it.hello("me", again) == Hello("me", "1")
-    assert it.hello("me", again + LIMITS.heartbeat_ms) == Hello("me", "1")  # the first may have found no room
+    # The first may have found no room.
+    assert it.hello("me", again + LIMITS.heartbeat_ms) == Hello("me", "1")
     assert it.overdue(again + LIMITS.heartbeat_timeout_ms) is LinkState.SILENT
 
 
 @pytest.mark.parametrize(("greeted", "state"), [(False, LinkState.DOWN), (True, LinkState.SILENT)])
-def test_a_link_that_hears_nothing_is_given_up_and_may_come_back(greeted: bool, state: LinkState) -> None:
+def test_a_link_that_hears_nothing_is_given_up_and_may_come_back(
+    greeted: bool, state: LinkState
+) -> None:
     it = link()
     if greeted:
         it.made("1", 0)
@@ -245,7 +284,8 @@ def test_a_taken_identity_is_borne_for_a_while_and_other_rejections_are_not() ->
     it = link()
     it.made("1", 0)
     taken = Reject("1", "IdentityTaken", "")
-    assert it.rejected(attrs.evolve(taken, nonce="0"), 1_000) is None  # an answer to something older
+    # An answer to something older.
+    assert it.rejected(attrs.evolve(taken, nonce="0"), 1_000) is None
     assert it.rejected(taken, 10) is None
     assert it.usable
     assert it.overdue(150) is None

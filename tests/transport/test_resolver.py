@@ -1,4 +1,7 @@
-"""Host names are resolved off the I/O thread, and again when the server is lost. No name server is queried."""
+"""Host names are resolved off the I/O thread, and again when the server is lost.
+
+No name server is queried.
+"""
 
 import socket
 import threading

@@ -12,7 +12,15 @@ from pinfold.transport.codec import encode
 from pinfold.transport.envelope import RunItem, WriteRun
 from pinfold.transport.runs import private_buffers
 from pinfold.transport.zmq import ServerWire
-from tests.wiring import COPY, arrived, client_fixture, run, server_fixture, stat, wires_fixture  # noqa: F401
+from tests.support.zmq_harness import (
+    COPY,
+    arrived,
+    client_fixture,  # noqa: F401
+    run,
+    server_fixture,  # noqa: F401
+    stat,
+    wires_fixture,  # noqa: F401
+)
 
 direct = pytest.mark.parametrize("wires", ["near", "far"], indirect=True)
 same_host = pytest.mark.parametrize("wires", ["near"], indirect=True)
@@ -40,7 +48,10 @@ def sharing(wires, client):
 
 def test_lent_writes_arrive_whole_on_every_kind_of_connection(server, client):
     sent = [write(number, os.urandom(70_000 + number), b"", b"tail") for number in range(200)]
-    sent += [write("many", *[os.urandom(100) for _ in range(2_000)]), write("large", os.urandom(20 * MIB))]
+    sent += [
+        write("many", *[os.urandom(100) for _ in range(2_000)]),
+        write("large", os.urandom(20 * MIB)),
+    ]
     for each in sent:
         client.lend(server.address, each)
     assert [message for _, message in run(client, server, until=arrived(len(sent)))] == sent
@@ -75,11 +86,19 @@ def test_a_sink_without_space_holds_the_sender_back_and_loses_nothing(server, cl
 @same_host
 def test_shared_blocks_bypass_the_socket_and_are_unmapped_when_freed(sharing, client):
     def mappings():
-        return [line.split()[1] for line in Path("/proc/self/maps").read_text().splitlines() if line.split()[4] == inode]
+        return [
+            line.split()[1]
+            for line in Path("/proc/self/maps").read_text().splitlines()
+            if line.split()[4] == inode
+        ]
 
     buffer = shared_buffer(4 * MIB)
     buffer[:], inode = os.urandom(len(buffer)), str(os.fstat(buffer.obj.descriptor).st_ino)
-    sent = [write(1, buffer[5:MIB], buffer[3 * MIB :]), write(2, bytes(100_000)), write(3, buffer[MIB : 2 * MIB])]
+    sent = [
+        write(1, buffer[5:MIB], buffer[3 * MIB :]),
+        write(2, bytes(100_000)),
+        write(3, buffer[MIB : 2 * MIB]),
+    ]
     for each in sent:
         client.lend(sharing.address, each)
     assert [message for _, message in run(client, sharing, until=arrived(3))] == sent
@@ -95,8 +114,12 @@ def test_an_invalid_run_costs_only_its_connection(sharing, client, fault):
     region, pipe = shared_buffer(MIB).obj, pipe_of(client, sharing)
     with open(os.memfd_create("unsealed"), "wb") as unsealed:
         unsealed.truncate(MIB)
-        item = RunItem(write(1), (-1 if fault == "sizes" else MIB,), ((1, int(fault == "outside")),))
-        descriptors = {"sealed": [unsealed.fileno()], "descriptor": []}.get(fault, [region.descriptor])
+        item = RunItem(
+            write(1), (-1 if fault == "sizes" else MIB,), ((1, int(fault == "outside")),)
+        )
+        descriptors = {"sealed": [unsealed.fileno()], "descriptor": []}.get(
+            fault, [region.descriptor]
+        )
         pipe.stream(bytes(encode(WriteRun((item,), (1,)), client.name)[0]), [], descriptors)
     assert run(client, sharing, until=lambda got: got or pipe.over) == []
     assert fault in sharing.take_problems()[0].detail
@@ -107,7 +130,9 @@ def test_an_invalid_run_costs_only_its_connection(sharing, client, fault):
 def test_a_stalled_sender_is_dropped_when_others_wait_for_buffers(wires, client, monkeypatch):
     monkeypatch.setattr("pinfold.transport.server.STALL_MS", 100)
     server, other = wires(ServerWire), wires(type(client), "client/b")
-    server.sink = lambda source, *rest: private_buffers(source, *rest) if source == next(iter(server.receiving())) else None
+    server.sink = lambda source, *rest: (
+        private_buffers(source, *rest) if source == next(iter(server.receiving())) else None
+    )
     pipe_of(client, server)
     client.lend(server.address, write(1, bytes(32 * MIB)))
     client.poll(0)

@@ -1,4 +1,6 @@
-"""The ZeroMQ wire under hostile peers, two of one name, foreign threads, forks and shutdown: nobody steals, nothing crashes."""
+"""The ZeroMQ wire under hostile peers, two of one name, foreign threads, forks and shutdown: nobody
+steals, nothing crashes.
+"""
 
 import os
 import pickle
@@ -23,29 +25,31 @@ from pinfold.transport.codec import decode, encode, open_parcel, parcel
 from pinfold.transport.envelope import VERSION, Hello, Reject, Welcome
 from pinfold.transport.queues import PART_BYTES, pack_part
 from pinfold.transport.zmq import ClientWire, ServerWire
-from tests.wiring import (  # noqa: F401  # pytest looks for them here
+from tests.support.zmq_harness import (
     COPY,
     FAST,
     PATIENT,
     WAIT_S,
     arrived,
     blocks,
-    client_fixture,
+    client_fixture,  # noqa: F401
     let_go,
     raw_dealer,
     run,
-    server_fixture,
+    server_fixture,  # noqa: F401
     stat,
-    wires_fixture,
+    wires_fixture,  # noqa: F401
 )
 
 ROOT = Path(__file__).resolve().parents[2]
 
 
-# ---- who is who ----------------------------------------------------------------------------------------------
+# ---- who is who
 
 
-def test_a_second_client_of_one_identity_is_refused_and_the_first_goes_on(server: ServerWire, wires: Callable[..., Any]) -> None:
+def test_a_second_client_of_one_identity_is_refused_and_the_first_goes_on(
+    server: ServerWire, wires: Callable[..., Any]
+) -> None:
     first, second = wires(ClientWire, "client/a"), wires(ClientWire, "client/a")
     first.send(server.address, stat(1))
     run(first, server, until=arrived(1))
@@ -59,7 +63,9 @@ def test_a_second_client_of_one_identity_is_refused_and_the_first_goes_on(server
     assert run(first, server, until=arrived(1)) == [("client/a", stat(3))]
 
 
-def test_the_identity_of_a_client_that_has_gone_is_free_again(server: ServerWire, wires: Callable[..., Any]) -> None:
+def test_the_identity_of_a_client_that_has_gone_is_free_again(
+    server: ServerWire, wires: Callable[..., Any]
+) -> None:
     first = wires(ClientWire, "client/a")
     first.send(server.address, stat(1))
     run(first, server, until=arrived(1))
@@ -71,20 +77,28 @@ def test_the_identity_of_a_client_that_has_gone_is_free_again(server: ServerWire
 
 def test_a_peer_of_another_store_is_refused_and_told_so(wires: Callable[..., Any]) -> None:
     server = wires(ServerWire, store_id="store-1")
-    stranger, newcomer = wires(ClientWire, "client/s", store_id="store-2"), wires(ClientWire, "client/n")
+    stranger, newcomer = (
+        wires(ClientWire, "client/s", store_id="store-2"),
+        wires(ClientWire, "client/n"),
+    )
     stranger.send(server.address, stat(1))
     run(server, stranger, until=lambda _: stranger.counters.problems)
     (problem,) = stranger.take_problems()
     assert problem.kind == "WrongStore"
-    assert "pinfold restore" in problem.detail, "the way on, for whoever has lost the directory's disk"
+    assert "pinfold restore" in problem.detail, (
+        "the way on, for whoever has lost the directory's disk"
+    )
     assert [event.peer for event in stranger.unreachable()] == [server.address]
     assert server.counters.problems == {"WrongStore": 1}
     newcomer.send(server.address, stat(2))
     assert run(server, newcomer, until=arrived(1)) == [("client/n", stat(2))]
-    assert newcomer.store_id == "store-1"  # from the welcome, so that a swap of stores is noticed later
+    # From the welcome, so that a swap of stores is noticed later.
+    assert newcomer.store_id == "store-1"
 
 
-def test_a_connection_speaks_for_the_identity_it_greeted_with_and_no_other(server: ServerWire) -> None:
+def test_a_connection_speaks_for_the_identity_it_greeted_with_and_no_other(
+    server: ServerWire,
+) -> None:
     with ExitStack() as stack:
         dealer = raw_dealer(stack, server.address)
         dealer.send(encode(Hello("client/x", "1"), "client/x")[0])
@@ -100,7 +114,9 @@ def test_a_connection_speaks_for_the_identity_it_greeted_with_and_no_other(serve
         assert rejection.reason == "WrongSource"
 
 
-def test_seats_are_bounded_and_those_of_clients_that_left_are_given_away(wires: Callable[..., Any]) -> None:
+def test_seats_are_bounded_and_those_of_clients_that_left_are_given_away(
+    wires: Callable[..., Any],
+) -> None:
     server = wires(ServerWire, limits=attrs.evolve(PATIENT, clients_max=2))
     one, two, three = (wires(ClientWire, f"client/{n}") for n in (1, 2, 3))
     for wire in (one, two):
@@ -119,11 +135,14 @@ def test_seats_are_bounded_and_those_of_clients_that_left_are_given_away(wires: 
     assert got[0] == ("client/3", stat(3))
 
 
-def test_the_same_life_of_a_client_takes_over_from_its_own_older_connection(server: ServerWire) -> None:
+def test_the_same_life_of_a_client_takes_over_from_its_own_older_connection(
+    server: ServerWire,
+) -> None:
     with ExitStack() as stack:
         context = stack.enter_context(zmq.Context())
         dealers = []
-        for number in range(2):  # the older connection looks alive for as long as nobody has noticed that it is cut
+        # The older connection looks alive for as long as nobody has noticed that it is cut.
+        for number in range(2):
             dealer = stack.enter_context(context.socket(zmq.DEALER))
             dealer.setsockopt(zmq.LINGER, 0)
             dealer.setsockopt(zmq.RCVTIMEO, 2_000)
@@ -139,7 +158,7 @@ def test_the_same_life_of_a_client_takes_over_from_its_own_older_connection(serv
     assert server.counters.rejections == 0
 
 
-# ---- broken and hostile peers --------------------------------------------------------------------------------
+# ---- broken and hostile peers
 
 
 class Marker:
@@ -152,15 +171,25 @@ class Marker:
         return (Path.touch, (self.path,))
 
 
-def test_malformed_frames_are_counted_and_the_server_serves_on(server: ServerWire, client: ClientWire, tmp_path: Path) -> None:
+def test_malformed_frames_are_counted_and_the_server_serves_on(
+    server: ServerWire, client: ClientWire, tmp_path: Path
+) -> None:
     marker = tmp_path / "marker"
-    head, *payload = encode(requests.Write(Peer("x"), "t", COPY, (0,), (0,), (bytes(MIB),)), "client/x")
+    head, *payload = encode(
+        requests.Write(Peer("x"), "t", COPY, (0,), (0,), (bytes(MIB),)), "client/x"
+    )
     bad: list[list[bytes]] = [
-        [b""], [b"\x00" * 100], [b"PF"], [pickle.dumps(Marker(marker))], [parcel([b"\x91" * 50_000])],
-        [bytes(head), b"x" * 16], [bytes(head)[:-3]], [pack_part(1, 1)[:-1]],
+        [b""],
+        [b"\x00" * 100],
+        [b"PF"],
+        [pickle.dumps(Marker(marker))],
+        [parcel([b"\x91" * 50_000])],
+        [bytes(head), b"x" * 16],
+        [bytes(head)[:-3]],
+        [pack_part(1, 1)[:-1]],
         [b"a", b"b", b"c", b"d", b"e", b"f"],
         [bytes(encode(stat(1), "client/x")[0]), b"more"],
-    ]  # fmt: skip
+    ]
     with ExitStack() as stack:
         dealer = raw_dealer(stack, server.address)
         dealer.send(encode(Hello("client/x", "1"), "client/x")[0])
@@ -168,7 +197,8 @@ def test_malformed_frames_are_counted_and_the_server_serves_on(server: ServerWir
             dealer.send_multipart(frames)
         run(server, until=lambda _: sum(server.counters.problems.values()) == len(bad))
         assert set(server.counters.problems) == {"BadBytes"}
-        # parts that belong to nothing, a part of a wrong size, a message broken off by another, and one with a word in between
+        # parts that belong to nothing, a part of a wrong size, a message broken off by another, and
+        # one with a word in between
         dealer.send(pack_part(1, 9) + b"x")
         dealer.send(head)
         dealer.send(pack_part(1, 1) + b"too short")
@@ -178,14 +208,18 @@ def test_malformed_frames_are_counted_and_the_server_serves_on(server: ServerWir
         dealer.send(pack_part(1, 1) + bytes(payload[0]))
         dealer.send(pack_part(1, 1) + bytes(payload[0]))
         client.send(server.address, stat(6))
-        got = run(server, client, until=lambda got: len(got) == 3 and server.counters.stray_parts == 2)
+        got = run(
+            server, client, until=lambda got: len(got) == 3 and server.counters.stray_parts == 2
+        )
     assert sorted(message.token for _, message in got) == ["5", "6", "t"]
     assert server.counters.incomplete == 2
     assert not marker.exists()
     assert {problem.kind for problem in server.take_problems()} == {"BadBytes"}
 
 
-def test_a_damaged_message_does_not_take_along_those_that_travel_with_it(server: ServerWire) -> None:
+def test_a_damaged_message_does_not_take_along_those_that_travel_with_it(
+    server: ServerWire,
+) -> None:
     good = [bytes(open_parcel(encode(stat(number), "client/x")[0])[0]) for number in (1, 2)]
     with ExitStack() as stack:
         raw_dealer(stack, server.address).send(parcel([good[0], good[0][:-1], b"", good[1]]))
@@ -206,7 +240,9 @@ def test_another_version_is_refused_with_a_sentence_on_both_sides(server: Server
         assert decode([dealer.recv()])[1].reason == "WrongVersion"
 
 
-def test_a_frame_above_the_limit_costs_its_sender_the_connection_and_nobody_else(wires: Callable[..., Any]) -> None:
+def test_a_frame_above_the_limit_costs_its_sender_the_connection_and_nobody_else(
+    wires: Callable[..., Any],
+) -> None:
     limits = attrs.evolve(PATIENT, frame_bytes_max=2 * MIB, head_bytes_max=MIB)
     server, client = wires(ServerWire, limits=limits), wires(ClientWire, "client/a")
     with ExitStack() as stack:
@@ -221,7 +257,10 @@ def test_a_frame_above_the_limit_costs_its_sender_the_connection_and_nobody_else
 
 def test_strangers_that_speak_no_zeromq_are_ignored(server: ServerWire, client: ClientWire) -> None:
     host, port = server.address.removeprefix("tcp://").split(":")
-    with socket.create_connection((host, int(port))) as stranger, socket.create_connection((host, int(port))):
+    with (
+        socket.create_connection((host, int(port))) as stranger,
+        socket.create_connection((host, int(port))),
+    ):
         stranger.sendall(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n" * 100)
         client.send(server.address, stat(1))
         assert run(server, client, until=arrived(1)) == [("client/a", stat(1))]
@@ -237,7 +276,9 @@ def test_a_server_that_never_answers_the_greeting_is_unreachable(wires: Callable
         assert client.counters.abandoned == 1
 
 
-def test_an_answer_that_is_too_large_is_a_problem_and_not_the_end_of_the_server(wires: Callable[..., Any]) -> None:
+def test_an_answer_that_is_too_large_is_a_problem_and_not_the_end_of_the_server(
+    wires: Callable[..., Any],
+) -> None:
     server = wires(ServerWire, limits=attrs.evolve(PATIENT, message_bytes_max=64 * MIB))
     server.send("client/a", blocks(1, *[bytes(16 * MIB)] * 5))
     assert server.counters.refused_oversize == 1
@@ -246,10 +287,12 @@ def test_an_answer_that_is_too_large_is_a_problem_and_not_the_end_of_the_server(
         server.send("client/a", object())
 
 
-# ---- threads, forks, ends ------------------------------------------------------------------------------------
+# ---- threads, forks, ends
 
 
-def test_only_the_owner_touches_the_sockets_and_others_post(server: ServerWire, client: ClientWire) -> None:
+def test_only_the_owner_touches_the_sockets_and_others_post(
+    server: ServerWire, client: ClientWire
+) -> None:
     failures: list[str] = []
 
     def poster(name: str) -> None:
@@ -268,7 +311,9 @@ def test_only_the_owner_touches_the_sockets_and_others_post(server: ServerWire, 
         thread.join()
     assert len(failures) == 4
     for n in range(4):
-        assert [int(message.token) for _, message in got if message.client == f"client/{n}"] == list(range(200))
+        assert [
+            int(message.token) for _, message in got if message.client == f"client/{n}"
+        ] == list(range(200))
 
 
 def test_posts_are_bounded_and_a_bad_one_is_the_posters_problem(wires: Callable[..., Any]) -> None:
@@ -292,12 +337,16 @@ def test_every_socket_has_a_bounded_linger_from_the_start(server: ServerWire) ->
         assert ours.getsockopt(zmq.LINGER) == PATIENT.linger_ms
         assert 0 < ours.getsockopt(zmq.SNDHWM) <= PATIENT.socket_frames
         assert ours.getsockopt(zmq.MAXMSGSIZE) == PATIENT.frame_bytes_max + PART_BYTES
-        assert ours.getsockopt(zmq.HEARTBEAT_IVL) == 0  # with a finite receive queue they end the process
+        # With a finite receive queue they end the process.
+        assert ours.getsockopt(zmq.HEARTBEAT_IVL) == 0
         assert ours.getsockopt(zmq.TCP_MAXRT) == PATIENT.untaken_ms
-    assert dealer.socket.getsockopt(zmq.IMMEDIATE) == 1  # nothing stale reaches a server that comes back
+    # Nothing stale reaches a server that comes back.
+    assert dealer.socket.getsockopt(zmq.IMMEDIATE) == 1
 
 
-def test_close_ends_in_time_whatever_is_queued_and_tells_what_did_not_leave(wires: Callable[..., Any]) -> None:
+def test_close_ends_in_time_whatever_is_queued_and_tells_what_did_not_leave(
+    wires: Callable[..., Any],
+) -> None:
     with socket.socket() as hole, socket.socket() as other:
         for listener in (hole, other):
             listener.bind(("127.0.0.1", 0))
@@ -316,7 +365,9 @@ def test_close_ends_in_time_whatever_is_queued_and_tells_what_did_not_leave(wire
                 call()
 
 
-def test_half_a_message_takes_no_room_when_its_connection_is_lost(wires: Callable[..., Any], client: ClientWire) -> None:
+def test_half_a_message_takes_no_room_when_its_connection_is_lost(
+    wires: Callable[..., Any], client: ClientWire
+) -> None:
     server = wires(ServerWire)
     client.send(server.address, stat())
     run(client, server, until=arrived(1))
@@ -394,5 +445,12 @@ print("whole")
 @pytest.mark.processes
 def test_a_forked_child_is_refused_and_harms_nobody() -> None:
     env = os.environ | {"PYTHONPATH": str(ROOT)}
-    result = subprocess.run([sys.executable, "-c", FORK], env=env, capture_output=True, text=True, timeout=30, check=False)
+    result = subprocess.run(
+        [sys.executable, "-c", FORK],
+        env=env,
+        capture_output=True,
+        text=True,
+        timeout=30,
+        check=False,
+    )
     assert (result.returncode, result.stdout) == (0, "whole\n"), result.stderr

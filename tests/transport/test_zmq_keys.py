@@ -1,4 +1,6 @@
-"""The ZeroMQ wire with keys: who may come, who may say to be whom, and what becomes of a key that is withdrawn."""
+"""The ZeroMQ wire with keys: who may come, who may say to be whom, and what becomes of a key that
+is withdrawn.
+"""
 
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -13,15 +15,7 @@ from pinfold.transport.envelope import Hello, KeysAsked, Welcome
 from pinfold.transport.keys import Guests, KeyPair, key_of, raw_of, without_key
 from pinfold.transport.sockets import new_key
 from pinfold.transport.zmq import ClientWire, ServerWire
-from tests.wiring import (  # noqa: F401  # pytest looks for it there
-    PATIENT,
-    arrived,
-    blocks,
-    let_go,
-    run,
-    stat,
-    wires_fixture,
-)
+from tests.support.zmq_harness import PATIENT, arrived, blocks, let_go, run, stat, wires_fixture  # noqa: F401
 
 SOON = attrs.evolve(PATIENT, guests_ms=20)
 
@@ -33,9 +27,13 @@ class Cluster:
         self.wires = wires
         self.roles: dict[str, str] = {}
         self.key = new_key()
-        self.server: ServerWire = wires(ServerWire, key=self.key, guests=Guests(lambda: dict(self.roles)), limits=SOON, **how)
+        self.server: ServerWire = wires(
+            ServerWire, key=self.key, guests=Guests(lambda: dict(self.roles)), limits=SOON, **how
+        )
 
-    def client(self, name: str = "client/a", role: str = "client:a", key: KeyPair | None = None) -> ClientWire:
+    def client(
+        self, name: str = "client/a", role: str = "client:a", key: KeyPair | None = None
+    ) -> ClientWire:
         key = key or new_key()
         self.roles[key.public] = role
         run(self.server, until=lambda _: key.public in self.server._guests.roles)
@@ -63,7 +61,9 @@ def test_who_is_on_the_list_is_served_and_known_by_the_key_in_his_name(cluster: 
     assert run(client, server, until=arrived(1)) == [(server.address, let_go(1))]
 
 
-def test_a_stranger_is_turned_away_counted_and_leaves_nothing(cluster: Cluster, wires: Callable[..., Any]) -> None:
+def test_a_stranger_is_turned_away_counted_and_leaves_nothing(
+    cluster: Cluster, wires: Callable[..., Any]
+) -> None:
     server, stranger = cluster.server, new_key()
     client = wires(ClientWire, stranger.name("client/x"), key=stranger)
     client.send(server.address, stat())
@@ -72,7 +72,8 @@ def test_a_stranger_is_turned_away_counted_and_leaves_nothing(cluster: Cluster, 
     assert "the server rejected the access key" in client.take_problems()[0].detail
     assert (len(server._seats), server._links, server.counters.received) == (0, {}, 0)
     run(client, server, until=lambda _: not server._router._strangers)
-    cluster.roles[stranger.public] = "client:x"  # an operator lets it in: the next message finds the way
+    # An operator lets it in: the next message finds the way.
+    cluster.roles[stranger.public] = "client:x"
     run(server, until=lambda _: stranger.public in server._guests.roles)
     client.send(server.address, stat())
     assert run(client, server, until=arrived(1)) == [(client.name, stat())]
@@ -85,7 +86,9 @@ def test_who_has_no_key_can_say_nothing(cluster: Cluster, wires: Callable[..., A
     with ExitStack() as stack:
         dealer = stack.enter_context(zmq.Context()).socket(zmq.DEALER)
         stack.callback(dealer.close, 0)
-        turned_away = dealer.get_monitor_socket(zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL)
+        turned_away = dealer.get_monitor_socket(
+            zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
+        )
         stack.callback(turned_away.close, 0)
         dealer.connect(without_key(server.address))
         dealer.send(encode(Hello("client/x", "1"), "client/x")[0])
@@ -104,13 +107,20 @@ def test_who_has_a_key_says_nothing_to_a_server_without(wires: Callable[..., Any
 
 @pytest.mark.parametrize("claimed", ["client/a", "tcp://127.0.0.1:1"])
 def test_nobody_speaks_for_the_owner_of_another_key(cluster: Cluster, claimed: str) -> None:
-    server, victim, mallory = cluster.server, cluster.client(), cluster.client("client/b", "client:b")
+    server, victim, mallory = (
+        cluster.server,
+        cluster.client(),
+        cluster.client("client/b", "client:b"),
+    )
     with ExitStack() as stack:
         dealer = stack.enter_context(zmq.Context()).socket(zmq.DEALER)
         stack.callback(dealer.close, 0)
         assert mallory._key is not None
-        for option, key in ((zmq.CURVE_PUBLICKEY, mallory._key.public), (zmq.CURVE_SECRETKEY, mallory._key.secret),
-                            (zmq.CURVE_SERVERKEY, cluster.key.public)):  # fmt: skip
+        for option, key in (
+            (zmq.CURVE_PUBLICKEY, mallory._key.public),
+            (zmq.CURVE_SECRETKEY, mallory._key.secret),
+            (zmq.CURVE_SERVERKEY, cluster.key.public),
+        ):
             dealer.setsockopt(option, raw_of(key))
         dealer.connect(without_key(server.address))
         name = f"{claimed}#{key_of(victim.name)}"
@@ -129,7 +139,9 @@ def test_a_client_gives_no_address_to_connect_to(cluster: Cluster) -> None:
     assert len(server._seats) == 0
 
 
-def test_a_withdrawn_key_is_cut_off_also_on_an_open_connection_and_others_are_not(cluster: Cluster) -> None:
+def test_a_withdrawn_key_is_cut_off_also_on_an_open_connection_and_others_are_not(
+    cluster: Cluster,
+) -> None:
     server, client, other = cluster.server, cluster.client(), cluster.client("client/b", "client:b")
     for wire in (client, other):
         wire.send(server.address, stat())
@@ -144,7 +156,9 @@ def test_a_withdrawn_key_is_cut_off_also_on_an_open_connection_and_others_are_no
     assert run(client, other, server, until=arrived(1)) == [(other.name, stat())]
 
 
-def test_a_node_asks_its_directory_for_the_list(cluster: Cluster, wires: Callable[..., Any]) -> None:
+def test_a_node_asks_its_directory_for_the_list(
+    cluster: Cluster, wires: Callable[..., Any]
+) -> None:
     directory, key = cluster.server, new_key()
     node = wires(ServerWire, key=key, guests=Guests(directories=[directory.address]), limits=SOON)
     cluster.roles[key.public] = "node:n1"
@@ -163,11 +177,15 @@ def test_a_node_asks_its_directory_for_the_list(cluster: Cluster, wires: Callabl
     assert node.counters.received == 2
 
 
-def test_a_node_lets_a_new_key_wait_until_its_directory_has_told_of_it(cluster: Cluster, wires: Callable[..., Any]) -> None:
+def test_a_node_lets_a_new_key_wait_until_its_directory_has_told_of_it(
+    cluster: Cluster, wires: Callable[..., Any]
+) -> None:
     directory, key = cluster.server, new_key()
     cluster.roles[key.public] = "node:n1"
     patient = attrs.evolve(SOON, guests_wait_ms=8_000)
-    node = wires(ServerWire, key=key, guests=Guests(directories=[directory.address]), limits=patient)
+    node = wires(
+        ServerWire, key=key, guests=Guests(directories=[directory.address]), limits=patient
+    )
     node.send(directory.address, stat())
     run(node, directory, until=arrived(1))
     client = cluster.client()
@@ -177,26 +195,36 @@ def test_a_node_lets_a_new_key_wait_until_its_directory_has_told_of_it(cluster: 
     assert (node.counters.rejections, client.unreachable()) == (0, [])
 
 
-def test_a_node_does_not_wait_for_ever_for_what_its_directory_says_of_a_key(cluster: Cluster, wires: Callable[..., Any]) -> None:
+def test_a_node_does_not_wait_for_ever_for_what_its_directory_says_of_a_key(
+    cluster: Cluster, wires: Callable[..., Any]
+) -> None:
     key, client = new_key(), cluster.client()
-    node = wires(ServerWire, key=key, guests=Guests(directories=[cluster.server.address]), limits=SOON)
+    node = wires(
+        ServerWire, key=key, guests=Guests(directories=[cluster.server.address]), limits=SOON
+    )
     client.send(node.address, stat())
     run(client, node, until=refused(node))
     run(client, node, until=lambda _: client.unreachable())
 
 
-def test_servers_with_other_keys_know_a_client_by_other_routes(cluster: Cluster, wires: Callable[..., Any]) -> None:
+def test_servers_with_other_keys_know_a_client_by_other_routes(
+    cluster: Cluster, wires: Callable[..., Any]
+) -> None:
     """Whoever knows a route speaks for its owner."""
     client, other = cluster.client(), Cluster(wires)
     other.roles = cluster.roles
     for server in (cluster.server, other.server):
         client.send(server.address, stat())
         run(client, server, until=arrived(1))
-    routes = [seat.route for server in (cluster.server, other.server) for seat in server._seats.all()]
+    routes = [
+        seat.route for server in (cluster.server, other.server) for seat in server._seats.all()
+    ]
     assert len(set(routes)) == 2
 
 
-def test_a_client_is_not_told_who_may_come(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_client_is_not_told_who_may_come(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     server, client = cluster.server, cluster.client()
     client.send(server.address, stat())
     run(client, server, until=arrived(1))
@@ -210,7 +238,9 @@ def test_a_client_is_not_told_who_may_come(cluster: Cluster, monkeypatch: pytest
 
 
 @pytest.mark.parametrize("wires", ["far"], indirect=True)
-def test_on_a_trusted_network_words_go_unencrypted_where_the_server_says_so(wires: Callable[..., Any]) -> None:
+def test_on_a_trusted_network_words_go_unencrypted_where_the_server_says_so(
+    wires: Callable[..., Any],
+) -> None:
     plain, locked = Cluster(wires, plain=True), Cluster(wires)
     for cluster, short in ((plain, True), (locked, False)):
         client = cluster.client()
@@ -218,7 +248,9 @@ def test_on_a_trusted_network_words_go_unencrypted_where_the_server_says_so(wire
             client.send(cluster.server.address, blocks(number, bytes(1 << 20)))
         run(client, cluster.server, until=arrived(3))
         cluster.server.send(client.name, let_go(1))
-        assert run(client, cluster.server, until=arrived(1)) == [(cluster.server.address, let_go(1))]
+        assert run(client, cluster.server, until=arrived(1)) == [
+            (cluster.server.address, let_go(1))
+        ]
         ((link, _),) = client._links.values()
         assert (link.near is not None and link.near.is_plain) is short
         assert client.shared == {}

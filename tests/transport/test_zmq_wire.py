@@ -1,4 +1,6 @@
-"""The ZeroMQ wire over real sockets on the loopback: nothing hangs, and nothing is lost without a word."""
+"""The ZeroMQ wire over real sockets on the loopback: nothing hangs, and nothing is lost without a
+word.
+"""
 
 import errno
 import os
@@ -19,29 +21,29 @@ import pytest
 from pinfold.core import requests
 from pinfold.core.events import PeerReturned
 from pinfold.core.ids import Peer
-from pinfold.transport import near
+from pinfold.transport import direct
 from pinfold.transport.base import KIB, MIB, CannotBind, MisuseError, is_endpoint
 from pinfold.transport.zmq import ClientWire, ServerWire
-from tests.wiring import (  # noqa: F401  # pytest looks for them here
+from tests.support.zmq_harness import (
     COPY,
     FAST,
     PATIENT,
     WAIT_S,
     arrived,
     blocks,
-    client_fixture,
+    client_fixture,  # noqa: F401
     let_go,
     run,
     say,
-    server_fixture,
+    server_fixture,  # noqa: F401
     stat,
-    wires_fixture,
+    wires_fixture,  # noqa: F401
 )
 
 ROOT = Path(__file__).resolve().parents[2]
 
 
-# ---- the good days -------------------------------------------------------------------------------------------
+# ---- the good days
 
 
 def test_a_question_and_its_answer(server: ServerWire, client: ClientWire) -> None:
@@ -70,7 +72,8 @@ def test_a_server_is_known_by_the_endpoint_that_was_given_for_it(wires: Callable
     endpoint = directory.address.replace("127.0.0.1", "localhost")
     node.send(endpoint, stat(1))
     assert run(node, directory, until=arrived(1)) == [(node.address, stat(1))]
-    directory.send(node.address, stat(2))  # over a connection of its own, on which it calls itself by its address
+    # Over a connection of its own, on which it calls itself by its address.
+    directory.send(node.address, stat(2))
     assert run(directory, node, until=arrived(1)) == [(endpoint, stat(2))]
 
 
@@ -85,7 +88,9 @@ def test_unix_sockets_serve_as_well(wires: Callable[..., Any], tmp_path: Path) -
     wires(ServerWire, f"ipc://{tmp_path}/s")
 
 
-def test_payloads_arrive_whole_as_views_and_messages_keep_their_order(server: ServerWire, client: ClientWire) -> None:
+def test_payloads_arrive_whole_as_views_and_messages_keep_their_order(
+    server: ServerWire, client: ClientWire
+) -> None:
     large = [os.urandom(MIB) for _ in range(4)]
     small = [os.urandom(3 * KIB) for _ in range(500)]
     write = requests.Write(Peer("client/a"), "t", COPY, (), (), (*large, *small, b""))
@@ -102,27 +107,39 @@ def test_payloads_arrive_whole_as_views_and_messages_keep_their_order(server: Se
 def test_a_large_message_arrives_though_nothing_follows_it(
     server: ServerWire, client: ClientWire, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(near, "_BUFFER_BYTES", 64 * KIB)  # so that the kernel takes the last piece in parts
+    # So that the kernel takes the last piece in parts.
+    monkeypatch.setattr(direct, "_BUFFER_BYTES", 64 * KIB)
     client.send(server.address, stat(1))
     run(client, server, until=arrived(1))
-    client.send(server.address, requests.Write(Peer("client/a"), "t", COPY, (), (), (bytes(4 * MIB),)))
+    client.send(
+        server.address, requests.Write(Peer("client/a"), "t", COPY, (), (), (bytes(4 * MIB),))
+    )
     run(client, server, until=arrived(1))
     server.send("client/a", blocks(1, bytes(4 * MIB)))
     run(server, client, until=arrived(1))
 
 
-def test_what_one_turn_leaves_the_next_one_takes_though_nothing_new_comes(wires: Callable[..., Any]) -> None:
+def test_what_one_turn_leaves_the_next_one_takes_though_nothing_new_comes(
+    wires: Callable[..., Any],
+) -> None:
     few = attrs.evolve(PATIENT, poll_batch=2, heartbeat_ms=60_000, heartbeat_timeout_ms=120_000)
     server, client = wires(ServerWire, limits=few), wires(ClientWire, "client/a", limits=few)
     client.send(server.address, stat(0))
     run(client, server, until=arrived(1))
-    for one, other, target, message in ((client, server, server.address, stat), (server, client, "client/a", let_go)):
+    for one, other, target, message in (
+        (client, server, server.address, stat),
+        (server, client, "client/a", let_go),
+    ):
         for number in range(8):
             say(one, target, message(number))
-        assert [told for _, told in run(other, until=arrived(8))] == [message(number) for number in range(8)]
+        assert [told for _, told in run(other, until=arrived(8))] == [
+            message(number) for number in range(8)
+        ]
 
 
-def test_a_poll_comes_back_for_fds_and_for_a_wake_and_when_its_time_is_over(server: ServerWire) -> None:
+def test_a_poll_comes_back_for_fds_and_for_a_wake_and_when_its_time_is_over(
+    server: ServerWire,
+) -> None:
     reading, writing = os.pipe()
     try:
         started = time.monotonic()
@@ -145,18 +162,21 @@ def test_a_poll_comes_back_for_fds_and_for_a_wake_and_when_its_time_is_over(serv
         os.close(writing)
 
 
-def test_what_arrives_while_we_send_is_read_without_another_word(server: ServerWire, client: ClientWire) -> None:
+def test_what_arrives_while_we_send_is_read_without_another_word(
+    server: ServerWire, client: ClientWire
+) -> None:
     client.send(server.address, stat(0))
     run(client, server, until=arrived(1))
     for number in range(100):
         say(client, server.address, stat(number))
-        say(server, "client/a", let_go(number))  # sends of our own must not swallow the sign that something waits
+        # Sends of our own must not swallow the sign that something waits.
+        say(server, "client/a", let_go(number))
     time.sleep(0.1)
     assert len(run(server, until=arrived(100))) == 100
     assert len(run(client, until=arrived(100))) == 100
 
 
-# ---- peers that are away -------------------------------------------------------------------------------------
+# ---- peers that are away
 
 
 def free_port() -> int:
@@ -165,7 +185,9 @@ def free_port() -> int:
         return int(probe.getsockname()[1])
 
 
-def test_a_server_that_is_not_there_is_unreachable_until_it_comes(wires: Callable[..., Any], client: ClientWire) -> None:
+def test_a_server_that_is_not_there_is_unreachable_until_it_comes(
+    wires: Callable[..., Any], client: ClientWire
+) -> None:
     address = f"tcp://127.0.0.1:{free_port()}"
     client.send(address, stat(1))
     started = time.monotonic()
@@ -188,7 +210,9 @@ def test_a_server_that_is_not_there_is_unreachable_until_it_comes(wires: Callabl
     assert got[0] == ("client/a", stat(3))
 
 
-def test_clients_that_are_unknown_or_have_left_are_unreachable(server: ServerWire, wires: Callable[..., Any]) -> None:
+def test_clients_that_are_unknown_or_have_left_are_unreachable(
+    server: ServerWire, wires: Callable[..., Any]
+) -> None:
     server.send("client/never", let_go(1))
     assert [event.peer for event in server.unreachable()] == ["client/never"]
     client = wires(ClientWire, "client/a")
@@ -205,7 +229,9 @@ def test_clients_that_are_unknown_or_have_left_are_unreachable(server: ServerWir
     assert [event.peer for event in events] == ["client/a"]
 
 
-def test_a_server_that_comes_back_at_its_address_is_found_again(wires: Callable[..., Any], client: ClientWire) -> None:
+def test_a_server_that_comes_back_at_its_address_is_found_again(
+    wires: Callable[..., Any], client: ClientWire
+) -> None:
     first = wires(ServerWire)
     client.send(first.address, stat(1))
     run(client, first, until=arrived(1))
@@ -225,13 +251,20 @@ def test_a_server_that_comes_back_at_its_address_is_found_again(wires: Callable[
         client.poll(5)
         got += second.poll(5)
     second.send("client/a", let_go(2))
-    assert (second.address, let_go(2)) in run(client, second, until=lambda got: (second.address, let_go(2)) in got)
+    assert (second.address, let_go(2)) in run(
+        client, second, until=lambda got: (second.address, let_go(2)) in got
+    )
 
 
-def test_a_slow_client_costs_others_nothing_and_nothing_accepted_is_lost(wires: Callable[..., Any]) -> None:
+def test_a_slow_client_costs_others_nothing_and_nothing_accepted_is_lost(
+    wires: Callable[..., Any],
+) -> None:
     limits = attrs.evolve(PATIENT, socket_frames=4, outbox_messages_max=20)
     server = wires(ServerWire, limits=limits)
-    slow, quick = wires(ClientWire, "client/slow", limits=limits), wires(ClientWire, "client/quick", limits=limits)
+    slow, quick = (
+        wires(ClientWire, "client/slow", limits=limits),
+        wires(ClientWire, "client/quick", limits=limits),
+    )
     for wire in (slow, quick):
         wire.send(server.address, stat())
     run(slow, quick, server, until=arrived(2))
@@ -257,7 +290,11 @@ def test_a_slow_client_costs_others_nothing_and_nothing_accepted_is_lost(wires: 
 
 def test_a_congested_server_delays_its_own_messages_only(wires: Callable[..., Any]) -> None:
     limits = attrs.evolve(PATIENT, socket_frames=4, outbox_messages_max=20)
-    slow, quick, client = wires(ServerWire, limits=limits), wires(ServerWire), wires(ClientWire, "client/a", limits=limits)
+    slow, quick, client = (
+        wires(ServerWire, limits=limits),
+        wires(ServerWire),
+        wires(ClientWire, "client/a", limits=limits),
+    )
     client.send(slow.address, stat())
     run(client, slow, until=arrived(1))
     for number in range(60):
@@ -284,7 +321,9 @@ with ServerWire(sys.argv[1]) as wire:
 
 
 @pytest.mark.processes
-def test_a_paused_or_killed_server_process_is_noticed_and_its_return_too(wires: Callable[..., Any]) -> None:
+def test_a_paused_or_killed_server_process_is_noticed_and_its_return_too(
+    wires: Callable[..., Any],
+) -> None:
     client = wires(ClientWire, "client/a", limits=FAST)
 
     def start(bind: str) -> subprocess.Popen[str]:
@@ -306,7 +345,8 @@ def test_a_paused_or_killed_server_process_is_noticed_and_its_return_too(wires: 
         assert process.stdout is not None
         address = process.stdout.readline().strip()
         ask_until_answered()
-        process.send_signal(signal.SIGSTOP)  # the kernel goes on accepting for it: only heartbeats can tell
+        # The kernel goes on accepting for it: only heartbeats can tell.
+        process.send_signal(signal.SIGSTOP)
         client.unreachable()
         wait_until_unreachable()
         process.send_signal(signal.SIGCONT)
@@ -325,13 +365,19 @@ def test_a_paused_or_killed_server_process_is_noticed_and_its_return_too(wires: 
         process.stdout.close()
 
 
-# ---- addresses and bounds ------------------------------------------------------------------------------------
+# ---- addresses and bounds
 
 
 def test_addresses_that_cannot_be_served_are_refused_with_a_sentence(server: ServerWire) -> None:
     with pytest.raises(CannotBind, match=os.strerror(errno.EADDRINUSE)):
         ServerWire(server.address)
-    for bind in ("tcp://127.0.0.1", "nonsense", "tcp://256.1.1.1:0", "ipc:///nowhere/at/all", "inproc://x"):
+    for bind in (
+        "tcp://127.0.0.1",
+        "nonsense",
+        "tcp://256.1.1.1:0",
+        "ipc:///nowhere/at/all",
+        "inproc://x",
+    ):
         with pytest.raises(CannotBind):
             ServerWire(bind)
     with pytest.raises(CannotBind, match="pass --advertise"):
@@ -348,7 +394,9 @@ def test_an_address_that_is_none_is_unreachable(client: ClientWire) -> None:
     assert client.counters.problems == {"CannotConnect": 3}
 
 
-def test_connections_are_bounded_and_the_longest_idle_one_makes_room(wires: Callable[..., Any]) -> None:
+def test_connections_are_bounded_and_the_longest_idle_one_makes_room(
+    wires: Callable[..., Any],
+) -> None:
     servers = [wires(ServerWire) for _ in range(3)]
     client = wires(ClientWire, "client/a", limits=attrs.evolve(PATIENT, links_max=2))
     for number in (0, 1, 2, 0):
@@ -357,7 +405,9 @@ def test_connections_are_bounded_and_the_longest_idle_one_makes_room(wires: Call
         assert len(client._links) <= 2
 
 
-def test_idle_connections_are_closed_and_made_again_when_needed(server: ServerWire, wires: Callable[..., Any]) -> None:
+def test_idle_connections_are_closed_and_made_again_when_needed(
+    server: ServerWire, wires: Callable[..., Any]
+) -> None:
     client = wires(ClientWire, "client/a", limits=attrs.evolve(PATIENT, link_idle_ms=50))
     for number in range(2):
         client.send(server.address, stat(number))

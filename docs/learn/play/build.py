@@ -1,4 +1,6 @@
-"""Gathers the files of the playground beside its page: Python in WebAssembly, and pinfold as it is. `make play` calls this."""
+"""Gathers the files of the playground beside its page: Python in WebAssembly, and pinfold as it is.
+`make play` calls this.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,13 @@ HERE = Path(__file__).resolve().parent
 FILES = HERE / "files"
 BUILD = HERE.parents[2] / "build" / "play"
 FETCHED = BUILD / "node_modules" / "pyodide"
-PYODIDE = ("pyodide.mjs", "pyodide.asm.mjs", "pyodide.asm.wasm", "python_stdlib.zip", "pyodide-lock.json")
+PYODIDE = (
+    "pyodide.mjs",
+    "pyodide.asm.mjs",
+    "pyodide.asm.wasm",
+    "python_stdlib.zip",
+    "pyodide-lock.json",
+)
 
 
 def main() -> None:
@@ -27,8 +35,11 @@ def main() -> None:
     with zipfile.ZipFile(BUILD / "sources.zip", "w", zipfile.ZIP_DEFLATED) as archive:
         for package in (pinfold, attr, attrs):
             root = Path(package.__path__[0])
-            for folder, _, names in os.walk(root, followlinks=True):  # `pinfold/core` and the others are links
-                for path in [Path(folder, name) for name in names if name.endswith((".py", ".toml"))]:
+            # `pinfold/core` and the others are links.
+            for folder, _, names in os.walk(root, followlinks=True):
+                for path in [
+                    Path(folder, name) for name in names if name.endswith((".py", ".toml"))
+                ]:
                     archive.write(path, path.relative_to(root.parent).as_posix())
         archive.write(HERE / "play.py", "play.py")
 

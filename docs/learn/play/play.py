@@ -1,4 +1,7 @@
-"""What the playground asks of Python. Everything is a function of (world, fault, steps), so the page's address holds a state."""
+"""What the playground asks of Python.
+
+Everything is a function of (world, fault, steps), so the page's address holds a state.
+"""
 
 from __future__ import annotations
 
@@ -7,11 +10,11 @@ from contextlib import nullcontext
 from functools import lru_cache
 from typing import Any
 
-from pinfold.chaos.explorer.world import State, World
-from pinfold.chaos.explorer.world_file import load_world, parse_world
-from pinfold.chaos.faults import MUTANTS, planted
-from pinfold.chaos.lessons import OWN
-from pinfold.chaos.look import disaster, go, look
+from pinfold.verify.checker.state_view import disaster, go, look
+from pinfold.verify.checker.world import State, World
+from pinfold.verify.checker.world_file import load_world, parse_world
+from pinfold.verify.course.lessons import OWN
+from pinfold.verify.mutants import MUTANTS, planted
 
 WORLDS = {
     "moved_while_read": ["source_goes_at_the_commit", "two_owners"],
@@ -29,13 +32,20 @@ WORLDS = {
 def worlds() -> str:
     """The choices of the page."""
     files = [_file(name) for name in WORLDS]
-    return json.dumps([
-        {
-            "name": file.name, "about": file.about, "clients": dict(file.clients), "stores": [name for name, _ in file.stores],
-            "faults": [{"name": fault, "what": MUTANTS[fault].what} for fault in WORLDS[file.name]],
-        }
-        for file in files
-    ])  # fmt: skip
+    return json.dumps(
+        [
+            {
+                "name": file.name,
+                "about": file.about,
+                "clients": dict(file.clients),
+                "stores": [name for name, _ in file.stores],
+                "faults": [
+                    {"name": fault, "what": MUTANTS[fault].what} for fault in WORLDS[file.name]
+                ],
+            }
+            for file in files
+        ]
+    )
 
 
 def show(name: str, fault: str, *steps: int) -> str:
@@ -61,7 +71,8 @@ def _file(name: str) -> Any:
 @lru_cache(maxsize=4)
 def _world(name: str, fault: str) -> World:
     """One for each fault: a world remembers what its machines have done."""
-    _after.cache_clear()  # a state is valid only in the World object that produced it, which may have been evicted
+    # A state is valid only in the World object that produced it, which may have been evicted.
+    _after.cache_clear()
     return World(_file(name))
 
 

@@ -1,4 +1,6 @@
-"""Cells issue equal IDs and node names, so results are labeled with their cell, and operations are stripped of the labels."""
+"""Cells issue equal IDs and node names, so results are labeled with their cell, and operations are
+stripped of the labels.
+"""
 
 from __future__ import annotations
 
@@ -8,8 +10,8 @@ from typing import Any, Final
 
 import attrs
 
-from ...core.evolve import evolve
-from ...core.ids import NO_COPY, CopyId, HoldId, in_cell
+from pinfold.core.evolve import evolve
+from pinfold.core.ids import NO_COPY, CopyId, HoldId, in_cell
 
 NODES: Final = frozenset({"node", "nodes", "target", "near"})
 OPAQUE: Final = frozenset({"data", "spec", "checksums", "blocks", "counters", "missing"})
@@ -18,7 +20,11 @@ OPAQUE: Final = frozenset({"data", "spec", "checksums", "blocks", "counters", "m
 
 @cache
 def _fields(kind: Any) -> tuple[str, ...]:
-    return tuple(each.name for each in attrs.fields(kind) if each.name not in OPAQUE) if attrs.has(kind) else ()
+    return (
+        tuple(each.name for each in attrs.fields(kind) if each.name not in OPAQUE)
+        if attrs.has(kind)
+        else ()
+    )
 
 
 def _rewrite(value: Any, change: Callable[[str, Any], Any], field: str = "") -> Any:
@@ -29,7 +35,11 @@ def _rewrite(value: Any, change: Callable[[str, Any], Any], field: str = "") -> 
     if kind is tuple:
         return tuple([_rewrite(item, change, field) for item in value])
     names = _fields(kind)
-    return evolve(value, **{name: _rewrite(getattr(value, name), change, name) for name in names}) if names else value
+    return (
+        evolve(value, **{name: _rewrite(getattr(value, name), change, name) for name in names})
+        if names
+        else value
+    )
 
 
 def label(value: Any, cell: str, addresses: set[str]) -> Any:
@@ -58,7 +68,9 @@ def near_in(cell: str, near: str, home: str) -> str:
 
 
 def strip(op: Any, cell: str = "", home: str = "") -> tuple[Any, set[str]]:
-    """The operation as `cell` receives it, and the cells that its labels name: "" for an ID without a label."""
+    """The operation as `cell` receives it, and the cells that its labels name: "" for an ID without
+    a label.
+    """
     named = set[str]()
 
     def change(field: str, part: Any) -> Any:

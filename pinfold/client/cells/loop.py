@@ -1,4 +1,7 @@
-"""The loop of a connection over cells. Its thread submits follow-up steps, probes silent cells and rereads the cell list."""
+"""The loop of a connection over cells.
+
+Its thread submits follow-up steps, probes silent cells and rereads the cell list.
+"""
 
 from __future__ import annotations
 
@@ -9,22 +12,22 @@ from contextlib import suppress
 from queue import Empty, SimpleQueue
 from typing import Any, Final, TypeVar, cast
 
-from ...core.client.calls import Done, GetGroup, GotGroup, Op
-from ...core.client.state import ClientConfig, ClientState
-from ...core.errors import WorldError
-from ...core.evolve import evolve
-from ...core.ids import NodeName, Peer
-from ...loops.client import Answer, ConnectionEnded
-from ...settings import ClientSettings
-from ...settings.cells import choose, read_cells
-from ...transport.base import Shared
-from .. import calls
-from ..loop import NOTHING, Loop, clock_ms
-from ..nearby import Nearby
-from . import labels
-from .plans import plan
-from .routing import LOG, Cell, Router
-from .running import Call, dispatch, probe
+from pinfold.client import calls
+from pinfold.client.cells import labels
+from pinfold.client.cells.plans import plan
+from pinfold.client.cells.routing import LOG, Cell, Router
+from pinfold.client.cells.running import Call, dispatch, probe
+from pinfold.client.loop import NOTHING, Loop, clock_ms
+from pinfold.client.shared_memory import Nearby
+from pinfold.core.client.calls import Done, GetGroup, GotGroup, Op
+from pinfold.core.client.state import ClientConfig, ClientState
+from pinfold.core.errors import WorldError
+from pinfold.core.evolve import evolve
+from pinfold.core.ids import NodeName, Peer
+from pinfold.loops.client import Answer, ConnectionEnded
+from pinfold.settings import ClientSettings
+from pinfold.settings.cells import choose, read_cells
+from pinfold.transport.base import Shared
 
 T = TypeVar("T")
 CHORES_MS: Final = 250
@@ -34,7 +37,11 @@ class CellLoop(Loop):
     """`open_loop` connects to one cell. The inherited state machine is never stepped."""
 
     def __init__(
-        self, config: ClientConfig, entries: Sequence[str], options: ClientSettings, open_loop: Callable[[ClientConfig], Loop]
+        self,
+        config: ClientConfig,
+        entries: Sequence[str],
+        options: ClientSettings,
+        open_loop: Callable[[ClientConfig], Loop],
     ) -> None:
         self._prepare(config)
         self._wire = cast(Any, None)
@@ -58,34 +65,69 @@ class CellLoop(Loop):
             listed, cells = read_cells(entries), dict[str, Cell]()
             for name in filter(None, (router.home, labels.split(self.config.near)[0])):
                 choose(listed, name)
-            known = {(one.name, *sorted(one.loop.config.directories)): one for one in (*router.cells.values(), *self._removed)}
+            known = {
+                (one.name, *sorted(one.loop.config.directories)): one
+                for one in (*router.cells.values(), *self._removed)
+            }
             try:
                 for name, addresses in sorted(listed.items()):
-                    cells[name] = known.get((name, *sorted(map(Peer, addresses)))) or self._open(name, addresses)
+                    cells[name] = known.get((name, *sorted(map(Peer, addresses)))) or self._open(
+                        name, addresses
+                    )
             except BaseException:
-                self._close([cell for cell in cells.values() if cell not in known.values()], False, 0)
+                self._close(
+                    [cell for cell in cells.values() if cell not in known.values()], False, 0
+                )
                 raise
             until = clock_ms() + self.config.timeout_ms
-            self._removed = {cell: self._removed.get(cell, until) for cell in known.values() if cell not in cells.values()}
+            self._removed = {
+                cell: self._removed.get(cell, until)
+                for cell in known.values()
+                if cell not in cells.values()
+            }
             router.cells, self._entries = cells, entries
 
     def _open(self, name: str, addresses: Sequence[str]) -> Cell:
-        config, token = self.config, os.urandom(8).hex()  # a cell that is added again must see a new client
-        near, client = labels.near_in(name, config.near, self.router.home), config.client.replace(config.boot, token)
+        # A cell that is added again must see a new client.
+        config, token = self.config, os.urandom(8).hex()
+        near, client = (
+            labels.near_in(name, config.near, self.router.home),
+            config.client.replace(config.boot, token),
+        )
         directories = tuple(map(Peer, addresses))
-        loop = self._open_loop(evolve(config, client=Peer(client), boot=token, directories=directories, near=NodeName(near)))
+        loop = self._open_loop(
+            evolve(
+                config,
+                client=Peer(client),
+                boot=token,
+                directories=directories,
+                near=NodeName(near),
+            )
+        )
         cell = Cell(name, loop, Nearby(loop))
         self._probes[cell] = probe(cell, (), self.router.options.cell_wait_ms)
         return cell
 
     def submit_all(
-        self, ops: Sequence[tuple[Op, Callable[[Done], Any] | None]], timeout_ms: int = 0, *, closing: bool = False
+        self,
+        ops: Sequence[tuple[Op, Callable[[Done], Any] | None]],
+        timeout_ms: int = 0,
+        *,
+        closing: bool = False,
     ) -> list[Answer]:
-        if os.getpid() != self._process or not isinstance(cast(Any, timeout_ms), int) or timeout_ms < 0:
-            return next(iter(self.router.cells.values())).loop.submit_all(ops, timeout_ms)  # which reports the misuse
+        if (
+            os.getpid() != self._process
+            or not isinstance(cast(Any, timeout_ms), int)
+            or timeout_ms < 0
+        ):
+            # Which reports the misuse.
+            return next(iter(self.router.cells.values())).loop.submit_all(ops, timeout_ms)
         self._check(closing)
         deadline_ms = clock_ms() + (timeout_ms or self.config.timeout_ms)
-        begun = [Call(plan(self.router, op), finish, deadline_ms, self._proceed, self._release) for op, finish in ops]
+        begun = [
+            Call(plan(self.router, op), finish, deadline_ms, self._proceed, self._release)
+            for op, finish in ops
+        ]
         dispatch(self.router, [call for call in begun if call.advance()], 1, closing=closing)
         return [call.answer for call in begun]
 
@@ -148,20 +190,31 @@ class CellLoop(Loop):
 
     def _close(self, cells: list[Cell], end_session: bool, timeout_ms: int) -> None:
         for cell in cells:
-            cell.loop.stop(end_session=end_session, timeout_ms=min(timeout_ms, CHORES_MS) if cell.silent else timeout_ms)
+            cell.loop.stop(
+                end_session=end_session,
+                timeout_ms=min(timeout_ms, CHORES_MS) if cell.silent else timeout_ms,
+            )
         for cell in cells:
             cell.loop.close(end_session=end_session, timeout_ms=timeout_ms)
 
     def _is_own_thread(self) -> bool:
-        return super()._is_own_thread() or any(cell.loop._is_own_thread() for cell in self.router.cells.values())
+        return super()._is_own_thread() or any(
+            cell.loop._is_own_thread() for cell in self.router.cells.values()
+        )
 
     def collect(self, read: Callable[[ClientState], tuple[T, ...]]) -> tuple[T, ...]:
         cells = self.router.cells.values()
-        return tuple(item for cell in cells for item in labels.label(cell.loop.collect(read), cell.name, set()))
+        return tuple(
+            item
+            for cell in cells
+            for item in labels.label(cell.loop.collect(read), cell.name, set())
+        )
 
     @property
     def shared(self) -> Shared:
-        return next(filter(None, (cell.loop.shared for cell in self.router.cells.values())), NOTHING)
+        return next(
+            filter(None, (cell.loop.shared for cell in self.router.cells.values())), NOTHING
+        )
 
 
 class CellNearby:
@@ -171,14 +224,25 @@ class CellNearby:
         self._router = router
 
     def read(self, request: calls.Request[T]) -> T | None:
-        if type(request.op) is not GetGroup or (cell := self._router.first(request.op.group)) is None:
+        if (
+            type(request.op) is not GetGroup
+            or (cell := self._router.first(request.op.group)) is None
+        ):
             return None
         got = cell.nearby.read(evolve(request, op=self._local(request.op, cell)))
         return cast("T | None", labels.label(got, cell.name, cell.addresses))
 
     def view(self, op: GetGroup) -> tuple[GotGroup, Callable[[], bool]] | None:
         cell = self._router.first(op.group)
-        return labels.label(cell.nearby.view(self._local(op, cell)), cell.name, cell.addresses) if cell else None
+        return (
+            labels.label(cell.nearby.view(self._local(op, cell)), cell.name, cell.addresses)
+            if cell
+            else None
+        )
 
     def _local(self, op: GetGroup, cell: Cell) -> GetGroup:
-        return evolve(op, near=NodeName(labels.near_in(cell.name, op.near, self._router.home))) if op.near else op
+        return (
+            evolve(op, near=NodeName(labels.near_in(cell.name, op.near, self._router.home)))
+            if op.near
+            else op
+        )

@@ -8,9 +8,9 @@ from typing import Any
 import attrs
 from attrs import define
 
-from ...core import answers as a
-from ...core.evolve import evolve
-from ...core.ids import HoldId
+from pinfold.core import answers as a
+from pinfold.core.evolve import evolve
+from pinfold.core.ids import HoldId
 
 
 @define
@@ -36,29 +36,51 @@ def status(cells: Mapping[str, a.StatusReport | None]) -> FleetStatus:
     totals: dict[str, Any] = {}
     for field in attrs.fields_dict(a.StatusReport):
         values = [getattr(report, field) for report in reports.values()]
-        totals[field] = ",".join(dict.fromkeys(values)) if isinstance(values[0], str) else sum(values[1:], values[0])
+        totals[field] = (
+            ",".join(dict.fromkeys(values))
+            if isinstance(values[0], str)
+            else sum(values[1:], values[0])
+        )
     counters: dict[str, int] = {}
     for name, value in totals["counters"]:
-        counters[name] = max(counters.get(name, 0), value) if "oldest" in name else counters.get(name, 0) + value
-    troubles = {name: report.trouble if report else "not responding" for name, report in cells.items()}
-    totals["trouble"] = "; ".join(f"cell {name}: {trouble}" for name, trouble in troubles.items() if trouble)
-    totals["counters"], totals["clock_ms"] = tuple(sorted(counters.items())), max(one.clock_ms for one in reports.values())
+        counters[name] = (
+            max(counters.get(name, 0), value) if "oldest" in name else counters.get(name, 0) + value
+        )
+    troubles = {
+        name: report.trouble if report else "not responding" for name, report in cells.items()
+    }
+    totals["trouble"] = "; ".join(
+        f"cell {name}: {trouble}" for name, trouble in troubles.items() if trouble
+    )
+    totals["counters"], totals["clock_ms"] = (
+        tuple(sorted(counters.items())),
+        max(one.clock_ms for one in reports.values()),
+    )
     totals["holders"] = tuple(sorted(totals["holders"], key=lambda holder: -holder.oldest_ms))
     totals["hottest"] = tuple(sorted(totals["hottest"], key=lambda chain: -chain.bytes_per_s)[:10])
-    totals["limits"] = tuple(one for at, one in enumerate(totals["limits"]) if one not in totals["limits"][:at])
+    totals["limits"] = tuple(
+        one for at, one in enumerate(totals["limits"]) if one not in totals["limits"][:at]
+    )
     return FleetStatus(**totals, cells=cells)
 
 
 def page(pages: Sequence[a.Listed], limit: int) -> a.Listed:
-    """The page ends where any cell has more. It exceeds `limit` only to keep the lines of one group together."""
+    """The page ends where any cell has more.
+
+    It exceeds `limit` only to keep the lines of one group together.
+    """
     lines = sorted((line for each in pages for line in each.groups), key=lambda line: line.group)
-    ends = [each.last for each in pages if each.more] + ([lines[limit - 1].group] if len(lines) > limit else [])
+    ends = [each.last for each in pages if each.more] + (
+        [lines[limit - 1].group] if len(lines) > limit else []
+    )
     last = min(ends, default=max(each.last for each in pages))
     return a.Listed(tuple(line for line in lines if line.group <= last), bool(ends), last)
 
 
 def eviction(answers: Sequence[Any]) -> Any:
-    """A cell that keeps the group outweighs one that evicts it, which outweighs one that does not have it."""
+    """A cell that keeps the group outweighs one that evicts it, which outweighs one that does not
+    have it.
+    """
 
     def weight(answer: Any) -> int:
         if isinstance(answer, a.EvictAccepted):

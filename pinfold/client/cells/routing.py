@@ -1,4 +1,7 @@
-"""Chooses the cell that owns a group. All clients must agree, so the hashes are part of the compatibility contract."""
+"""Chooses the cell that owns a group.
+
+All clients must agree, so the hashes are part of the compatibility contract.
+"""
 
 from __future__ import annotations
 
@@ -13,11 +16,11 @@ from typing import Any, Final
 
 from attrs import define, field
 
-from ...core.ids import GroupId, Key
-from ...settings import ClientSettings
-from ...settings.cells import ROUTE_BY, ROUTINGS
-from ..loop import CallFailed, Loop
-from ..nearby import Nearby
+from pinfold.client.loop import CallFailed, Loop
+from pinfold.client.shared_memory import Nearby
+from pinfold.core.ids import GroupId, Key
+from pinfold.settings import ClientSettings
+from pinfold.settings.cells import ROUTE_BY, ROUTINGS
 
 REMEMBERED_MAX: Final = 131_072
 WARN_S: Final = 60.0
@@ -43,7 +46,9 @@ class Cell:
     loop: Loop
     nearby: Nearby
     silent: bool = False
-    """A lookup has timed out. Until a background probe succeeds, only calls that need this cell use it."""
+    """A lookup has timed out. Until a background probe succeeds, only calls that need this cell use
+    it.
+    """
     addresses: set[str] = field(factory=set)
     _quiet_until: float = 0.0
 
@@ -61,9 +66,13 @@ class Router:
     def __init__(self, options: ClientSettings) -> None:
         for name, choices in (("routing", ROUTINGS), ("route_by", ROUTE_BY)):
             if getattr(options, name) not in choices:
-                raise ValueError(f"{name} must be one of {', '.join(choices)}, not {getattr(options, name)!r}")
+                raise ValueError(
+                    f"{name} must be one of {', '.join(choices)}, not {getattr(options, name)!r}"
+                )
         if options.home and (options.routing, options.route_by) != (ROUTINGS[0], ROUTE_BY[0]):
-            raise ValueError("a home cell receives all writes: pass either home, or routing and route_by")
+            raise ValueError(
+                "a home cell receives all writes: pass either home, or routing and route_by"
+            )
         self.options, self.home = options, options.home.strip().lower()
         self.cells: dict[str, Cell] = {}
         """Sorted by name. Replaced, never modified."""
@@ -92,11 +101,20 @@ class Router:
             self._remember(self._found, group, cell.name)
 
     def owner(self, group: GroupId) -> Cell | None:
-        """The cell that receives the group's writes. None if that depends on a key that the caller has not supplied."""
+        """The cell that receives the group's writes.
+
+        None if that depends on a key that the caller has not supplied.
+        """
         cells, by = self.cells, self.options.route_by
         if self.home:
             return cells[self.home]
-        token = self._tokens.get(group) if self.needs_keys else group[:2] if by == "request" else group[2:]
+        token = (
+            self._tokens.get(group)
+            if self.needs_keys
+            else group[:2]
+            if by == "request"
+            else group[2:]
+        )
         return None if token is None else cells[owner_of(token, tuple(cells), self.options.routing)]
 
     def first(self, group: GroupId) -> Cell | None:
@@ -108,4 +126,7 @@ class Router:
         """The cells to search after a miss, the owner first."""
         owner = self.owner(group)
         cells = self.cells.values() if self.options.ask_others or owner is None else [owner]
-        return sorted((cell for cell in cells if cell is not asked and not cell.silent), key=lambda cell: cell is not owner)
+        return sorted(
+            (cell for cell in cells if cell is not asked and not cell.silent),
+            key=lambda cell: cell is not owner,
+        )

@@ -1,4 +1,8 @@
-"""Executes plans. A call ends only after all its steps have ended, so that nothing uses the caller's buffers afterwards."""
+"""Executes plans.
+
+A call ends only after all its steps have ended, so that nothing uses the caller's buffers
+afterwards.
+"""
 
 from __future__ import annotations
 
@@ -8,26 +12,33 @@ from functools import partial
 from threading import Lock
 from typing import Any
 
-from ...core import commands as c
-from ...core.client.calls import Ask, Done, Failed, Op
-from ...core.evolve import evolve
-from ...loops.client import Answer, CallFailed, ConnectionEnded, releases
-from ..calls import NOBODY
-from ..loop import clock_ms
-from . import labels
-from .plans import Brief, Outcome, Plan, Probe
-from .routing import Cell, Router
+from pinfold.client.calls import NOBODY
+from pinfold.client.cells import labels
+from pinfold.client.cells.plans import Brief, Outcome, Plan, Probe
+from pinfold.client.cells.routing import Cell, Router
+from pinfold.client.loop import clock_ms
+from pinfold.core import commands as c
+from pinfold.core.client.calls import Ask, Done, Failed, Op
+from pinfold.core.evolve import evolve
+from pinfold.loops.client import Answer, CallFailed, ConnectionEnded, releases
 
 Listener = Callable[[Any], None]
 
 
 class Call:
-    """One plan in progress. `proceed` schedules its next `steps`, and `release` submits an operation in the background."""
+    """One plan in progress.
+
+    `proceed` schedules its next `steps`, and `release` submits an operation in the background.
+    """
 
     def __init__(
-        self, plan: Plan[Outcome], finish: Callable[[Done], Any] | None, deadline_ms: int, proceed: Callable[[Call], None],
+        self,
+        plan: Plan[Outcome],
+        finish: Callable[[Done], Any] | None,
+        deadline_ms: int,
+        proceed: Callable[[Call], None],
         release: Callable[[Op], None],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._plan, self._proceed, self._release = plan, proceed, release
         self.deadline_ms = deadline_ms
         self.steps: dict[Cell, Any] = {}
@@ -68,7 +79,9 @@ class Call:
         self.sent.clear()
         self._plan.close()
         is_wanted = self.answer.settle()
-        handed: list[Any] = releases(outcome.value) if is_wanted and isinstance(outcome, Done) else []
+        handed: list[Any] = (
+            releases(outcome.value) if is_wanted and isinstance(outcome, Done) else []
+        )
         kept = {op.body.hold for op in handed}
         for op in self._taken:
             if op.body.hold not in kept:
@@ -86,7 +99,9 @@ def _cancel(answers: list[Answer]) -> None:
         answer.cancel()
 
 
-def dispatch(router: Router, calls: Iterable[Call], least_ms: int, *, closing: bool = False) -> None:
+def dispatch(
+    router: Router, calls: Iterable[Call], least_ms: int, *, closing: bool = False
+) -> None:
     """Submit the calls' steps, batched by cell. Each step gets at least `least_ms`."""
     now = clock_ms()
     batches: dict[tuple[Cell, int], list[tuple[Call, Op]]] = {}
@@ -95,25 +110,38 @@ def dispatch(router: Router, calls: Iterable[Call], least_ms: int, *, closing: b
         for cell, step in call.steps.items():
             if isinstance(step, Probe):
                 shared = probes.setdefault(cell, [])
-                if not shared or len(shared[-1][0]) + len(step.groups) > cell.loop.config.locate_max:
+                if (
+                    not shared
+                    or len(shared[-1][0]) + len(step.groups) > cell.loop.config.locate_max
+                ):
                     shared.append(({}, []))
                 shared[-1][0].update(dict.fromkeys(step.groups))
                 shared[-1][1].append(partial(call.hear, cell))
             else:
-                op, timeout_ms = step if isinstance(step, Brief) else (step, max(least_ms, call.deadline_ms - now))
-                batches.setdefault((cell, timeout_ms), []).append((call, labels.strip(op, cell.name, router.home)[0]))
+                op, timeout_ms = (
+                    step
+                    if isinstance(step, Brief)
+                    else (step, max(least_ms, call.deadline_ms - now))
+                )
+                batches.setdefault((cell, timeout_ms), []).append(
+                    (call, labels.strip(op, cell.name, router.home)[0])
+                )
     for cell, shared in probes.items():
         for groups, listeners in shared:
             probe(cell, groups, router.options.cell_wait_ms * (1 + len(groups) // 1_024), listeners)
     for (cell, timeout_ms), batch in batches.items():
-        for (call, _), answer in zip(batch, _submit(cell, [op for _, op in batch], timeout_ms, closing), strict=True):
+        for (call, _), answer in zip(
+            batch, _submit(cell, [op for _, op in batch], timeout_ms, closing), strict=True
+        ):
             call.sent.append(answer)
             if call.answer._is_unwanted:
                 answer.cancel()
             answer.add_done_callback(partial(_deliver, cell, partial(call.hear, cell)))
 
 
-def probe(cell: Cell, groups: Iterable[Any], wait_ms: int, listeners: Iterable[Listener] = ()) -> Answer:
+def probe(
+    cell: Cell, groups: Iterable[Any], wait_ms: int, listeners: Iterable[Listener] = ()
+) -> Answer:
     """One lookup for all `listeners`. It also determines whether the cell is silent."""
 
     def hear(outcome: Any) -> None:
@@ -124,7 +152,9 @@ def probe(cell: Cell, groups: Iterable[Any], wait_ms: int, listeners: Iterable[L
         for listener in listeners:
             listener(outcome)
 
-    (answer,) = _submit(cell, [Ask(c.Locate(NOBODY, "", tuple(groups), prefix=False, touch=False))], wait_ms, False)
+    (answer,) = _submit(
+        cell, [Ask(c.Locate(NOBODY, "", tuple(groups), prefix=False, touch=False))], wait_ms, False
+    )
     answer.add_done_callback(partial(_deliver, cell, hear))
     return answer
 
@@ -142,5 +172,7 @@ def _deliver(cell: Cell, listener: Listener, answer: Future[Any]) -> None:
     error = CancelledError() if answer.cancelled() else answer.exception()
     if isinstance(error, CallFailed):
         detail = f"cell {cell.name}: {error.refusal.detail or error.refusal.info.meaning}"
-        error = CallFailed(Failed(evolve(error.refusal, detail=detail), error.definite, error.action))
+        error = CallFailed(
+            Failed(evolve(error.refusal, detail=detail), error.definite, error.action)
+        )
     listener(error or labels.label(answer.result(), cell.name, cell.addresses))

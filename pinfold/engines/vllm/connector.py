@@ -1,4 +1,6 @@
-"""`PinfoldConnector`: vLLM's offloading connector with a pinfold tier, a complete model identity and prefill/decode hand-off."""
+"""`PinfoldConnector`: vLLM's offloading connector with a pinfold tier, a complete model identity
+and prefill/decode hand-off.
+"""
 
 from __future__ import annotations
 
@@ -13,18 +15,31 @@ from vllm.distributed.kv_transfer.kv_connector.v1.offloading_connector import Of
 from vllm.platforms import current_platform
 from vllm.v1.kv_offload.base import make_offload_key
 
-from .guards import check_workers, gather_workers, may_skip_blocks
-from .model import Adapters, log
-from .tier import PinfoldTier
+from pinfold.engines.vllm.guards import check_workers, gather_workers, may_skip_blocks
+from pinfold.engines.vllm.model import Adapters, log
+from pinfold.engines.vllm.tier import PinfoldTier
 
 OPTIONS: Final = (
-    "endpoint", "cell", "tenant", "tier", "keep", "timeout", "threads", "enable_kv_events", "locality", "model", "revision",
-    "revision_file", "handoff_wait",
-)  # fmt: skip
+    "endpoint",
+    "cell",
+    "tenant",
+    "tier",
+    "keep",
+    "timeout",
+    "threads",
+    "enable_kv_events",
+    "locality",
+    "model",
+    "revision",
+    "revision_file",
+    "handoff_wait",
+)
 """The entries of `kv_connector_extra_config` that go to the tier. All others are vLLM's."""
 CHUNK_TOKENS: Final = 256
 POOL_PROMPTS: Final = 4
-"""By default the staging pool holds this many prompts of maximum length, within the two limits below."""
+"""By default the staging pool holds this many prompts of maximum length, within the two limits
+below.
+"""
 POOL_BYTES_MIN: Final = 64 * 2**20
 POOL_BYTES_MAX: Final = 8 * 2**30
 TICKET: Final = "pinfold_handoff"
@@ -55,7 +70,9 @@ class PinfoldConnector(OffloadingConnector):
     def on_new_request(self, request: Any) -> None:
         super().on_new_request(request)
         if request.lora_request is not None:
-            self._tier.set_adapter(request.request_id, partial(self._adapters.fingerprint, request.lora_request))
+            self._tier.set_adapter(
+                request.request_id, partial(self._adapters.fingerprint, request.lora_request)
+            )
         chains = self._chains(request)
         for chain in chains:
             self._tier.use(request.request_id, chain)
@@ -63,10 +80,16 @@ class PinfoldConnector(OffloadingConnector):
         if ticket == "@".join(self._tier.identity.name):
             self._tier.expect(request.request_id, [key for chain in chains for key in chain])
         elif ticket is not None:
-            log.warning_once("pinfold: ignoring a hand-off from an engine with another identity; compare their logs")
+            log.warning_once(
+                "pinfold: ignoring a hand-off from an engine with another identity; compare "
+                "their logs"
+            )
 
     def _chains(self, request: Any) -> list[list[Any]]:
-        """For each KV cache group, the chunks that restore the prompt. Of a window or a recurrent state, only the last."""
+        """For each KV cache group, the chunks that restore the prompt.
+
+        Of a window or a recurrent state, only the last.
+        """
         chains = []
         for group in self.scheduler.config.kv_group_configs:
             hashes = request.block_hashes[group.hashes_per_chunk - 1 :: group.hashes_per_chunk]
@@ -89,8 +112,11 @@ class PinfoldConnector(OffloadingConnector):
     def reset_cache(self) -> Any:
         """Switch to a new identity, because the weights may have changed."""
         result = super().reset_cache()
-        if self._kv_cache_manager.usage > 0:  # vLLM kept its old KV, and will offer it for storing again
-            self._tier.identity.make_private("the cache was reset while requests were running; reset it again")
+        # vLLM kept its old KV, and will offer it for storing again.
+        if self._kv_cache_manager.usage > 0:
+            self._tier.identity.make_private(
+                "the cache was reset while requests were running; reset it again"
+            )
         else:
             self._tier.identity.reset()
         self._tier.retract_events()
@@ -103,12 +129,26 @@ def _with_tier(vllm_config: Any) -> Any:
     options = {name: extra.pop(name) for name in OPTIONS if name in extra}
     for name in extra:
         if similar := get_close_matches(name, OPTIONS, 1, 0.8):
-            raise ValueError(f"pinfold: unknown option {name!r} in kv_connector_extra_config; did you mean {similar[0]!r}?")
+            raise ValueError(
+                f"pinfold: unknown option {name!r} in kv_connector_extra_config; did you mean "
+                f"{similar[0]!r}?"
+            )
     if not options.get("endpoint"):
-        raise ValueError('pinfold: kv_connector_extra_config needs an endpoint, such as {"endpoint": "tcp://HOST:7400"}')
-    tier = {"type": "PinfoldTier", "module_path": __package__, "enable_kv_events": True, "vllm_config": vllm_config} | options
+        raise ValueError(
+            'pinfold: kv_connector_extra_config needs an endpoint, such as {"endpoint": '
+            '"tcp://HOST:7400"}'
+        )
+    tier = {
+        "type": "PinfoldTier",
+        "module_path": __package__,
+        "enable_kv_events": True,
+        "vllm_config": vllm_config,
+    } | options
     extra["secondary_tiers"] = [*extra.get("secondary_tiers", []), tier]
-    defaults: dict[str, Any] = {"spec_name": "TieringOffloadingSpec", "self_describing_kv_events": True}
+    defaults: dict[str, Any] = {
+        "spec_name": "TieringOffloadingSpec",
+        "self_describing_kv_events": True,
+    }
     if current_platform.is_cpu():
         defaults |= {"spec_name": "CpuTiering", "spec_module_path": f"{__package__}.cpu"}
     config = copy(vllm_config)
@@ -118,20 +158,31 @@ def _with_tier(vllm_config: Any) -> Any:
 
 
 def _set_sizes(config: Any, offloading: Any, kv_cache_config: Any) -> None:
-    """Set the sizes of a chunk and of the staging pool. The scheduler and every worker compute the same values."""
+    """Set the sizes of a chunk and of the staging pool.
+
+    The scheduler and every worker compute the same values.
+    """
     extra = config.kv_transfer_config.kv_connector_extra_config
     block_tokens = [group.tokens_per_block for group in offloading.groups]
-    if any(may_skip_blocks(kv_cache_config.kv_cache_groups[group.group_id]) for group in offloading.groups):
-        # vLLM stores a chunk even if some of its blocks are missing. A chunk of one block is either complete or not stored.
+    if any(
+        may_skip_blocks(kv_cache_config.kv_cache_groups[group.group_id])
+        for group in offloading.groups
+    ):
+        # vLLM stores a chunk even if some of its blocks are missing. A chunk of one block is either
+        # complete or not stored.
         if offloading.cache.blocks_per_chunk > 1:
             log.warning_once(
-                "pinfold: using chunks of 1 block instead of %d, because this model's KV cache skips blocks; "
-                "remove blocks_per_chunk and block_size from kv_connector_extra_config", offloading.cache.blocks_per_chunk,
-            )  # fmt: skip
+                "pinfold: using chunks of 1 block instead of %d, because this model's KV cache "
+                "skips blocks; remove blocks_per_chunk and block_size from "
+                "kv_connector_extra_config",
+                offloading.cache.blocks_per_chunk,
+            )
         extra.pop("block_size", None)
         extra["blocks_per_chunk"] = 1
     elif "block_size" not in extra:
         extra.setdefault("blocks_per_chunk", max(1, CHUNK_TOKENS // max(block_tokens)))
     blocks = sum(-(-config.model_config.max_model_len // tokens) for tokens in block_tokens)
     prompt_bytes = blocks * offloading.worker_kv_bytes_per_block * offloading.parallel.world_size
-    extra.setdefault("cpu_bytes_to_use", min(POOL_BYTES_MAX, max(POOL_BYTES_MIN, POOL_PROMPTS * prompt_bytes)))
+    extra.setdefault(
+        "cpu_bytes_to_use", min(POOL_BYTES_MAX, max(POOL_BYTES_MIN, POOL_PROMPTS * prompt_bytes))
+    )

@@ -1,4 +1,6 @@
-"""KV offloading for vLLM's CPU backend. vLLM itself copies between its KV cache and its staging pool only on accelerators."""
+"""KV offloading for vLLM's CPU backend. vLLM itself copies between its KV cache and its staging
+pool only on accelerators.
+"""
 
 from __future__ import annotations
 
@@ -17,16 +19,20 @@ class Copies(OffloadingWorker):
         self._per_chunk, self._region, self._done = blocks_per_chunk, region, list[Any]()
         self._groups = caches.group_data_refs
         self._pairs = [
-            (cache.tensor, region.create_next_worker_view(cache.page_size_bytes * blocks_per_chunk)) for cache in caches.tensors
+            (cache.tensor, region.create_next_worker_view(cache.page_size_bytes * blocks_per_chunk))
+            for cache in caches.tensors
         ]
 
     def _copy(self, job: Any, blocks: Any, chunks: Any, *, store: bool) -> bool:
         block_ids, chunk_ids = map(int, blocks.block_ids), map(int, chunks.block_ids)
         copied = chunk = 0
-        for refs, count, first in zip(self._groups, blocks.group_sizes, blocks.block_indices, strict=True):
+        for refs, count, first in zip(
+            self._groups, blocks.group_sizes, blocks.block_indices, strict=True
+        ):
             for index in range(first, first + count):
                 block, part = next(block_ids), index % self._per_chunk
-                if index == first or part == 0:  # a KV cache group can begin in the middle of a chunk
+                # A KV cache group can begin in the middle of a chunk.
+                if index == first or part == 0:
                     chunk = next(chunk_ids)
                 for ref in refs:
                     cache, pool = self._pairs[ref.tensor_idx]
@@ -52,7 +58,8 @@ class Copies(OffloadingWorker):
 
     def shutdown(self) -> None:
         self._pairs = []
-        self._region._creator &= Path(self._region.mmap_path).exists()  # or vLLM warns that it cannot unlink the file
+        # Or vLLM warns that it cannot unlink the file.
+        self._region._creator &= Path(self._region.mmap_path).exists()
         self._region.cleanup()
 
 
@@ -63,17 +70,25 @@ class CpuTiering(TieringOffloadingSpec):
 
     def get_worker(self, kv_caches: Any) -> Any:
         if self.config.canonical_layout:
-            raise ValueError("pinfold: canonical_layout is not supported on a CPU; remove the option")
+            raise ValueError(
+                "pinfold: canonical_layout is not supported on a CPU; remove the option"
+            )
         if self._worker is None:
             region = SharedOffloadRegion(
-                engine_id=self._engine_id, num_chunks=self.num_chunks, kv_bytes_per_chunk=self.kv_bytes_per_chunk,
-                rank=0 if self.replicated_layout else self.config.parallel.rank, cpu_page_size=self.cpu_page_size_per_worker,
-            )  # fmt: skip
+                engine_id=self._engine_id,
+                num_chunks=self.num_chunks,
+                kv_bytes_per_chunk=self.kv_bytes_per_chunk,
+                rank=0 if self.replicated_layout else self.config.parallel.rank,
+                cpu_page_size=self.cpu_page_size_per_worker,
+            )
             self._worker = Copies(kv_caches, self.blocks_per_chunk, region)
         return self._worker
 
     def get_manager(self) -> Any:
-        """The scheduler maps the pool last. Once the file is unlinked, even a killed engine leaves nothing in shared memory."""
+        """The scheduler maps the pool last.
+
+        Once the file is unlinked, even a killed engine leaves nothing in shared memory.
+        """
         try:
             return super().get_manager()
         finally:

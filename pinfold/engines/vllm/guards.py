@@ -1,7 +1,8 @@
 """Startup checks that each row of the staging pool is a complete chunk.
 
-The scheduler stores and loads whole rows of a file in its own `/dev/shm`. A row that lacks a worker's KV, or some of its blocks,
-would be stored with a valid checksum and produce wrong tokens in every engine that loads it.
+The scheduler stores and loads whole rows of a file in its own `/dev/shm`. A row that lacks a
+worker's KV, or some of its blocks, would be stored with a valid checksum and produce wrong tokens
+in every engine that loads it.
 """
 
 from __future__ import annotations
@@ -26,9 +27,11 @@ class Worker(NamedTuple):
 
 
 def gather_workers(bytes_per_block: int) -> list[Worker]:
-    """All workers of this engine, without other data-parallel replicas. A collective operation: every worker must call it.
+    """All workers of this engine, without other data-parallel replicas. A collective operation:
+    every worker must call it.
 
-    vLLM's connector handshake cannot carry this: `MultiConnector` forwards the handshake of only one of its connectors.
+    vLLM's connector handshake cannot carry this: `MultiConnector` forwards the handshake of only
+    one of its connectors.
     """
     workers = [Worker(_host(), get_pp_group().rank_in_group, bytes_per_block)]
     for group in (get_tp_group(), get_pcp_group(), get_pp_group()):
@@ -40,7 +43,10 @@ def gather_workers(bytes_per_block: int) -> list[Worker]:
 
 
 def _host() -> str:
-    boot_id, shm = Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip(), Path("/dev/shm").stat()
+    boot_id, shm = (
+        Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip(),
+        Path("/dev/shm").stat(),
+    )
     return f"{socket.gethostname()} (boot ID {boot_id}, /dev/shm {shm.st_dev}:{shm.st_ino})"
 
 
@@ -49,47 +55,63 @@ def check_workers(workers: Sequence[Worker]) -> None:
     hosts = sorted({worker.host for worker in workers})
     if len(hosts) > 1:
         raise ValueError(
-            f"pinfold: this engine's workers run on {len(hosts)} hosts, but must share one /dev/shm: {', '.join(hosts)}; "
-            "run each engine on one host, or remove PinfoldConnector"
+            f"pinfold: this engine's workers run on {len(hosts)} hosts, but must share one "
+            f"/dev/shm: {', '.join(hosts)}; run each engine on one host, or remove "
+            "PinfoldConnector"
         )
     if len({worker.bytes_per_block for worker in workers}) > 1:
-        sizes = ", ".join(dict.fromkeys(f"stage {worker.stage}: {worker.bytes_per_block}" for worker in workers))
+        sizes = ", ".join(
+            dict.fromkeys(f"stage {worker.stage}: {worker.bytes_per_block}" for worker in workers)
+        )
         raise ValueError(
-            f"pinfold: the pipeline stages have unequal KV bytes per block ({sizes}); choose a --pipeline-parallel-size or "
-            "VLLM_PP_LAYER_PARTITION that gives every stage the same KV layers, or use tensor parallelism instead"
+            f"pinfold: the pipeline stages have unequal KV bytes per block ({sizes}); choose a "
+            "--pipeline-parallel-size or VLLM_PP_LAYER_PARTITION that gives every stage the same "
+            "KV layers, or use tensor parallelism instead"
         )
 
 
 def check_scheduler(spec: Any) -> None:
-    """Raise ValueError if the scheduler had to create the pool. The workers start first, so theirs is on another host."""
+    """Raise ValueError if the scheduler had to create the pool.
+
+    The workers start first, so theirs is on another host.
+    """
     pool = spec._scheduler_mmap
     if pool._creator:
         raise ValueError(
-            f"pinfold: no worker has created the staging pool {pool.mmap_path} on the scheduler's host {socket.gethostname()}; "
-            "run the scheduler and its workers on one host, with one /dev/shm"
+            f"pinfold: no worker has created the staging pool {pool.mmap_path} on the scheduler's "
+            f"host {socket.gethostname()}; run the scheduler and its workers on one host, with "
+            "one /dev/shm"
         )
 
 
 def check_standalone_tier(spec: Any) -> None:
-    """Raise ValueError for configurations that are safe only with checks that a secondary tier has no information for."""
+    """Raise ValueError for configurations that are safe only with checks that a secondary tier has
+    no information for.
+    """
     if (workers := spec.config.parallel.world_size) > 1:
         raise ValueError(
-            f"pinfold: a secondary tier cannot verify that this engine's {workers} workers share one host and have equal "
-            "pipeline stages; use PinfoldConnector"
+            f"pinfold: a secondary tier cannot verify that this engine's {workers} workers share "
+            "one host and have equal pipeline stages; use PinfoldConnector"
         )
     if spec.blocks_per_chunk > 1:
         raise ValueError(
-            f"pinfold: a secondary tier cannot verify that chunks of {spec.blocks_per_chunk} blocks are completely filled; "
-            "remove blocks_per_chunk and block_size from kv_connector_extra_config, or use PinfoldConnector"
+            f"pinfold: a secondary tier cannot verify that chunks of {spec.blocks_per_chunk} "
+            "blocks are completely filled; remove blocks_per_chunk and block_size from "
+            "kv_connector_extra_config, or use PinfoldConnector"
         )
 
 
 def may_skip_blocks(group: Any) -> bool:
-    """Whether a KV cache group can lack blocks within a sequence. Only plain full attention is known to keep them all."""
+    """Whether a KV cache group can lack blocks within a sequence.
+
+    Only plain full attention is known to keep them all.
+    """
     if hasattr(group, "manager_cls"):
         return group.manager_cls is not FullAttentionManager
     from vllm.v1.kv_cache_spec_registry import KVCacheSpecRegistry  # exists only before vLLM 0.35
 
     spec = group.kv_cache_spec  # a worker's group can have one spec per layer
     layers = spec.kv_cache_specs.values() if hasattr(spec, "kv_cache_specs") else [spec]
-    return any(KVCacheSpecRegistry.get_manager_class(layer) is not FullAttentionManager for layer in layers)
+    return any(
+        KVCacheSpecRegistry.get_manager_class(layer) is not FullAttentionManager for layer in layers
+    )

@@ -13,7 +13,7 @@ from vllm.platforms import current_platform
 from vllm.v1.kv_offload.file_mapper import FileMapper
 from vllm.version import __version__
 
-from ..identity import (
+from pinfold.engines.identity import (
     Identity,
     Unidentified,
     Weights,
@@ -27,35 +27,50 @@ from ..identity import (
 
 TESTED: Final = ("0.32.0", "0.35.0")
 CHUNK_FORMAT: Final = 2
-"""Part of every identity. Increment it when chunks that earlier releases stored must not be loaded."""
+"""Part of every identity. Increment it when chunks that earlier releases stored must not be
+loaded.
+"""
 log = init_logger("vllm.pinfold")
 
 
 def layout_parts(spec: Any, chunk_bytes: int) -> dict[str, Any]:
-    """The parts that vLLM tells a tier. A chunk is ordered by worker, so only special layouts fit other parallel sizes."""
+    """The parts that vLLM tells a tier.
+
+    A chunk is ordered by worker, so only special layouts fit other parallel sizes.
+    """
     portable = spec.config.canonical_layout or spec.config.replicated_layout
-    mapper = FileMapper.from_offloading_spec("", spec, spec.blocks_per_chunk, parallel_agnostic=portable)
+    mapper = FileMapper.from_offloading_spec(
+        "", spec, spec.blocks_per_chunk, parallel_agnostic=portable
+    )
     fields = mapper.get_run_config()
     del fields["model_name"]
-    fields["kv_cache_groups"] = digest(fields["kv_cache_groups"])  # lists every layer, too long for the log
+    # Lists every layer, too long for the log.
+    fields["kv_cache_groups"] = digest(fields["kv_cache_groups"])
     return {
         "engine": check_version("vLLM", __version__, TESTED, log),
         "chunk_format": CHUNK_FORMAT,
-        "layout": fields | {"rank": mapper.rank, "order": spec.config.kv_cache_layout, "chunk_bytes": chunk_bytes},
+        "layout": fields
+        | {"rank": mapper.rank, "order": spec.config.kv_cache_layout, "chunk_bytes": chunk_bytes},
         "PYTHONHASHSEED": os.environ.get("PYTHONHASHSEED"),
     }
 
 
-def tier_identity(path: str, layout: dict[str, Any], *, model: str, revision: str, revision_file: str) -> Identity:
-    """For a `secondary_tiers` configuration, which knows only the model's path but has to keep sharing."""
+def tier_identity(
+    path: str, layout: dict[str, Any], *, model: str, revision: str, revision_file: str
+) -> Identity:
+    """For a `secondary_tiers` configuration, which knows only the model's path but has to keep
+    sharing.
+    """
     if revision_file:
         raise ValueError("pinfold: the option revision_file requires PinfoldConnector")
 
     def find() -> Weights:
         log.warning(
-            "pinfold: a secondary tier cannot identify the weights, overrides or LoRA adapters of %s, and may load another "
-            "model's KV; use PinfoldConnector, or set the option revision", path,
-        )  # fmt: skip
+            "pinfold: a secondary tier cannot identify the weights, overrides or LoRA adapters "
+            "of %s, and may load another model's KV; use PinfoldConnector, or set the option "
+            "revision",
+            path,
+        )
         try:
             return Weights(path, find_weights(path).revision)
         except Unidentified:
@@ -64,24 +79,41 @@ def tier_identity(path: str, layout: dict[str, Any], *, model: str, revision: st
     return Identity(model or path, layout, find, revision=revision, log=log)
 
 
-def engine_identity(config: Any, layout: dict[str, Any], *, model: str, revision: str, revision_file: str) -> Identity:
+def engine_identity(
+    config: Any, layout: dict[str, Any], *, model: str, revision: str, revision_file: str
+) -> Identity:
     """For `PinfoldConnector`, which has the whole `VllmConfig`."""
     target, load = config.model_config, config.load_config
     parts = layout | {
         "model": _model_parts(target),
         "load": settings_of(load, "load_format", "model_loader_extra_config", "ignore_patterns"),
         "cache": settings_of(
-            config.cache_config, "cache_dtype", "kv_cache_dtype_skip_layers", "mamba_cache_dtype", "mamba_ssm_cache_dtype",
-            "mamba_cache_mode", "use_replayssm", "kv_sharing_fast_prefill", "swa_bounded_replay", "prefix_caching_hash_algo",
+            config.cache_config,
+            "cache_dtype",
+            "kv_cache_dtype_skip_layers",
+            "mamba_cache_dtype",
+            "mamba_ssm_cache_dtype",
+            "mamba_cache_mode",
+            "use_replayssm",
+            "kv_sharing_fast_prefill",
+            "swa_bounded_replay",
+            "prefix_caching_hash_algo",
         ),
         "attention": _attention_parts(config),
         "draft": _draft_parts(config),
-        "VLLM_PP_LAYER_PARTITION": os.environ.get("VLLM_PP_LAYER_PARTITION"),  # the layout lists only the first stage's layers
-    }  # fmt: skip
+        # The layout lists only the first stage's layers.
+        "VLLM_PP_LAYER_PARTITION": os.environ.get("VLLM_PP_LAYER_PARTITION"),
+    }
     return Identity(
-        model or name_of(target), parts, lambda: _weights(config, target, load), revision=revision, revision_file=revision_file,
-        loaded_ns=_started_ns(config), dummy=load.load_format == "dummy", log=log,
-    )  # fmt: skip
+        model or name_of(target),
+        parts,
+        lambda: _weights(config, target, load),
+        revision=revision,
+        revision_file=revision_file,
+        loaded_ns=_started_ns(config),
+        dummy=load.load_format == "dummy",
+        log=log,
+    )
 
 
 def name_of(model_config: Any) -> str:
@@ -90,30 +122,57 @@ def name_of(model_config: Any) -> str:
 
 
 def _started_ns(config: Any) -> int:
-    """vLLM's instance ID is the time at which it built the configuration. Otherwise every file counts as changed since."""
+    """vLLM's instance ID is the time at which it built the configuration.
+
+    Otherwise every file counts as changed since.
+    """
     return int(config.instance_id) if config.instance_id.isdigit() else 1
 
 
 def _weights(config: Any, model: Any, load: Any) -> Weights:
     commit = None if model.model_weights else getattr(model.revision, "resolved", None)
-    return find_weights(name_of(model), commit, load_format=load.load_format, loaded_ns=_started_ns(config))
+    return find_weights(
+        name_of(model), commit, load_format=load.load_format, loaded_ns=_started_ns(config)
+    )
 
 
 def _model_parts(model: Any) -> dict[str, Any]:
     fields = config_fields(model.hf_config)
-    by_length = ["max_model_len"] if "long_factor" in str(fields) else []  # selects LongRoPE's frequencies
-    multimodal = "mm_processor_kwargs", "media_io_kwargs", "video_pruning_rate", "video_pruning_method", "mm_encoder_attn_dtype"
-    return {"config": fields} | settings_of(model.multimodal_config, *multimodal) | settings_of(
-        model, "dtype", "quantization", "quantization_config", "model_impl", "model_class_overrides", "code_revision",
-        "disable_sliding_window", "runner_type", *by_length,
-    )  # fmt: skip
+    # Selects LongRoPE's frequencies.
+    by_length = ["max_model_len"] if "long_factor" in str(fields) else []
+    multimodal = (
+        "mm_processor_kwargs",
+        "media_io_kwargs",
+        "video_pruning_rate",
+        "video_pruning_method",
+        "mm_encoder_attn_dtype",
+    )
+    return (
+        {"config": fields}
+        | settings_of(model.multimodal_config, *multimodal)
+        | settings_of(
+            model,
+            "dtype",
+            "quantization",
+            "quantization_config",
+            "model_impl",
+            "model_class_overrides",
+            "code_revision",
+            "disable_sliding_window",
+            "runner_type",
+            *by_length,
+        )
+    )
 
 
 def _attention_parts(config: Any) -> dict[str, Any]:
-    parts = settings_of(config.attention_config, "backend_per_kind", "indexer_kv_dtype", "use_non_causal")
+    parts = settings_of(
+        config.attention_config, "backend_per_kind", "indexer_kv_dtype", "use_non_causal"
+    )
     try:
         parts["backend"] = [backend.get_name() for backend in get_current_attn_backends(config, [])]
-    except (ValueError, RuntimeError, AssertionError):  # no default backend fits: the layers chose theirs by the device
+    except (ValueError, RuntimeError, AssertionError):
+        # No default backend fits: the layers chose theirs by the device.
         parts["backend"] = [config.attention_config.backend, current_platform.get_device_name()]
     if current_platform.is_cpu():  # the CPU backend packs KV for the instruction set
         parts["cpu"] = [platform.machine(), current_platform._is_amx_tile_supported()]
@@ -124,14 +183,21 @@ def _draft_parts(config: Any) -> dict[str, Any] | None:
     speculative = config.speculative_config
     if speculative is None:
         return None
-    parts = settings_of(speculative, "method", "attention_backend", "kv_cache_dtype", "draft_tensor_parallel_size")
+    parts = settings_of(
+        speculative, "method", "attention_backend", "kv_cache_dtype", "draft_tensor_parallel_size"
+    )
     draft, target = speculative.draft_model_config, config.model_config
     if draft is not None and (name_of(draft), draft.revision) != (name_of(target), target.revision):
         parts |= _model_parts(draft)
         try:
-            parts["weights"] = _weights(config, draft, speculative.draft_load_config or config.load_config)
+            parts["weights"] = _weights(
+                config, draft, speculative.draft_load_config or config.load_config
+            )
         except Unidentified as error:
-            log.warning("pinfold: not sharing KV with other engines: cannot identify the draft model: %s", error)
+            log.warning(
+                "pinfold: not sharing KV with other engines: cannot identify the draft model: %s",
+                error,
+            )
             parts["weights"] = uuid4().hex
     return parts
 
@@ -139,13 +205,16 @@ def _draft_parts(config: Any) -> dict[str, Any] | None:
 class Adapters:
     """Identifies LoRA adapters by content.
 
-    vLLM caches an adapter by ID and its KV by name and path, and does not tell a connector when it reads the files. The content
-    is therefore certain only if the files have not changed since the engine started.
+    vLLM caches an adapter by ID and its KV by name and path, and does not tell a connector when it
+    reads the files. The content is therefore certain only if the files have not changed since the
+    engine started.
     """
 
     def __init__(self, config: Any) -> None:
         self._started_ns = _started_ns(config)
-        self._settings = settings_of(config.lora_config, "lora_dtype", "target_modules", "enable_tower_connector_lora")
+        self._settings = settings_of(
+            config.lora_config, "lora_dtype", "target_modules", "enable_tower_connector_lora"
+        )
         self._paths: dict[int, str] = {}
         self._weights: dict[str, Weights] = {}
         self._uncertain: set[str] = set()
@@ -156,7 +225,9 @@ class Adapters:
         if path in self._uncertain:
             return None
         try:
-            weights = find_weights(path, cached_commit(path, file="adapter_config.json"), loaded_ns=self._started_ns)
+            weights = find_weights(
+                path, cached_commit(path, file="adapter_config.json"), loaded_ns=self._started_ns
+            )
             first = self._paths.setdefault(lora.lora_int_id, path)
             if first == path and self._weights.setdefault(path, weights) == weights:
                 return digest([weights, self._settings, lora.is_3d_lora_weight])
@@ -164,5 +235,7 @@ class Adapters:
         except Unidentified as error:
             first, reason = self._paths.setdefault(lora.lora_int_id, path), str(error)
         self._uncertain |= {first, path}
-        log.warning("pinfold: not caching requests with the LoRA adapter %s: %s", lora.lora_name, reason)
+        log.warning(
+            "pinfold: not caching requests with the LoRA adapter %s: %s", lora.lora_name, reason
+        )
         return None

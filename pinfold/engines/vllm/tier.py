@@ -1,7 +1,8 @@
 """`PinfoldTier`: a secondary tier of vLLM's KV offloading.
 
-vLLM calls it from its scheduler, so lookups and transfers run in threads and cluster failures never raise. Each job is reported
-once. A failed load turns its lookups into misses, and vLLM recomputes the tokens.
+vLLM calls it from its scheduler, so lookups and transfers run in threads and cluster failures never
+raise. Each job is reported once. A failed load turns its lookups into misses, and vLLM recomputes
+the tokens.
 """
 
 from __future__ import annotations
@@ -28,13 +29,13 @@ from vllm.v1.kv_offload.base import (
 from vllm.v1.kv_offload.tiering import base
 from vllm.v1.kv_offload.tiering.base import JobResult, SecondaryTierManager
 
-from ...core.ids import GroupId, Key, Layout, group_id
-from ...settings.units import parse_duration_ms
-from ..chunks import Chunks, block_count, meaning
-from ..identity import check_names
-from ..inventory import Entry, Inventory
-from .guards import check_scheduler, check_standalone_tier
-from .model import engine_identity, layout_parts, log, name_of, tier_identity
+from pinfold.core.ids import GroupId, Key, Layout, group_id
+from pinfold.engines.chunks import Chunks, block_count, meaning
+from pinfold.engines.identity import check_names
+from pinfold.engines.inventory import Entry, Inventory
+from pinfold.engines.vllm.guards import check_scheduler, check_standalone_tier
+from pinfold.engines.vllm.model import engine_identity, layout_parts, log, name_of, tier_identity
+from pinfold.settings.units import parse_duration_ms
 
 try:
     from vllm.v1.kv_offload.async_lookup import AsyncLookupManager
@@ -46,7 +47,9 @@ METRIC: Final = "vllm:pinfold_chunks"
 TIMES: Final = "vllm:pinfold_seconds"
 ANSWERS: Final = {None: LookupResult.RETRY, True: LookupResult.HIT, False: LookupResult.MISS}
 ANNOUNCED_MAX: Final = 32_768
-"""Chunks announced in KV events. vLLM keeps the token IDs of each until its removal is announced."""
+"""Chunks announced in KV events. vLLM keeps the token IDs of each until its removal is
+announced.
+"""
 HANDOFF_POLL_S: Final = 0.005
 
 
@@ -68,7 +71,9 @@ class Handoff:
         self._deadline = self._polled + wait_s
 
     def is_over(self) -> bool:
-        """True once all chunks are readable, the cluster is unreachable, or the deadline has passed."""
+        """True once all chunks are readable, the cluster is unreachable, or the deadline has
+        passed.
+        """
         now = time.monotonic()
         if now >= self._deadline:
             return True
@@ -92,17 +97,39 @@ class Finder(AsyncLookupManager):
 
 
 class PinfoldTier(SecondaryTierManager):
-    """Stores vLLM's chunks in a cluster. `docs/engines/vllm.md` lists the options; `PinfoldConnector` passes `vllm_config`."""
+    """Stores vLLM's chunks in a cluster.
+
+    `docs/engines/vllm.md` lists the options; `PinfoldConnector` passes `vllm_config`.
+    """
 
     medium = Medium.STORAGE
 
     def __init__(
-        self, offloading_spec: Any, primary_kv_view: memoryview, tier_type: str, backpressure_detector: Any = None, *,
-        endpoint: str | list[str], tenant: str = "default", tier: str = "dram", keep: str = "1GiB", timeout: str = "10s",
-        threads: int = 4, enable_kv_events: bool = False, locality: str | None = None, model: str = "", revision: str = "",
-        revision_file: str = "", handoff_wait: str = "2s", vllm_config: Any = None, cell: str = "", **newer: Any,
-    ) -> None:  # fmt: skip
-        super().__init__(offloading_spec, primary_kv_view, tier_type, backpressure_detector, **newer)
+        self,
+        offloading_spec: Any,
+        primary_kv_view: memoryview,
+        tier_type: str,
+        backpressure_detector: Any = None,
+        *,
+        endpoint: str | list[str],
+        tenant: str = "default",
+        tier: str = "dram",
+        keep: str = "1GiB",
+        timeout: str = "10s",
+        threads: int = 4,
+        enable_kv_events: bool = False,
+        locality: str | None = None,
+        model: str = "",
+        revision: str = "",
+        revision_file: str = "",
+        handoff_wait: str = "2s",
+        vllm_config: Any = None,
+        cell: str = "",
+        **newer: Any,
+    ) -> None:
+        super().__init__(
+            offloading_spec, primary_kv_view, tier_type, backpressure_detector, **newer
+        )
         self.locality = None if locality is None else Locality(locality)
         check_names(tenant=tenant, handoff_wait=handoff_wait)
         self._tenant, self._handoff_s = tenant, parse_duration_ms(handoff_wait) / 1_000
@@ -110,26 +137,52 @@ class PinfoldTier(SecondaryTierManager):
         if self._standalone:
             check_standalone_tier(offloading_spec)
         check_scheduler(offloading_spec)
-        path = offloading_spec.config.model.name if self._standalone else name_of(vllm_config.model_config)
-        identify = partial(tier_identity, path) if self._standalone else partial(engine_identity, vllm_config)
+        path = (
+            offloading_spec.config.model.name
+            if self._standalone
+            else name_of(vllm_config.model_config)
+        )
+        identify = (
+            partial(tier_identity, path)
+            if self._standalone
+            else partial(engine_identity, vllm_config)
+        )
         layout = layout_parts(offloading_spec, self.block_size_bytes)
-        self.identity = identify(layout, model=model, revision=revision, revision_file=revision_file)
+        self.identity = identify(
+            layout, model=model, revision=revision, revision_file=revision_file
+        )
         self._chunks = Chunks(
-            endpoint, tier=tier, keep=keep, timeout=timeout, threads=threads, label=model or path, log=log, cell=cell
+            endpoint,
+            tier=tier,
+            keep=keep,
+            timeout=timeout,
+            threads=threads,
+            label=model or path,
+            log=log,
+            cell=cell,
         )
         self._memory = primary_kv_view.cast("B")
         self._jobs: dict[int, Job] = {}
         self._finder = Finder(self)
         self._adapters: dict[str, Callable[[], str | None]] = {}
         self._handoffs: dict[str, Handoff] = {}
-        self._poller = ThreadPoolExecutor(1, "pinfold-lookup")  # lookups must not queue behind transfers
+        # Lookups must not queue behind transfers.
+        self._poller = ThreadPoolExecutor(1, "pinfold-lookup")
         self._events = deque[Any]()
         self._announced: Inventory | None = None
         if enable_kv_events and offloading_spec.kv_events_config.enable_kv_cache_events:
-            self._announced = Inventory(self._chunks, ANNOUNCED_MAX, partial(self._event, False), partial(self._event, True))
+            self._announced = Inventory(
+                self._chunks, ANNOUNCED_MAX, partial(self._event, False), partial(self._event, True)
+            )
 
     def _key(self, chunk: Any, adapter: str = "") -> Key:
-        return Key(self._tenant, *self.identity.name, Layout(), chunk.hex() + adapter, block_count(self.block_size_bytes))
+        return Key(
+            self._tenant,
+            *self.identity.name,
+            Layout(),
+            chunk.hex() + adapter,
+            block_count(self.block_size_bytes),
+        )
 
     def _keys(self, chunks: Iterable[Any], request: str) -> list[Key]:
         """Empty for a request that bypasses pinfold."""
@@ -138,11 +191,16 @@ class PinfoldTier(SecondaryTierManager):
         return [] if adapter is None else [self._key(chunk, adapter) for chunk in chunks]
 
     def set_adapter(self, request: str, fingerprint: Callable[[], str | None]) -> None:
-        """Register a request's LoRA adapter. `fingerprint` is called for every transfer, because the files can change."""
+        """Register a request's LoRA adapter.
+
+        `fingerprint` is called for every transfer, because the files can change.
+        """
         self._adapters[request] = fingerprint
 
     def use(self, request: str, keys: Sequence[Any]) -> None:
-        """Report a prompt's whole chain. vLLM never looks up the part that it has itself, which would be evicted as unused."""
+        """Report a prompt's whole chain. vLLM never looks up the part that it has itself, which
+        would be evicted as unused.
+        """
         if chain := self._keys(keys, request):
             self._chunks.link(chain)
             self._poller.submit(self._chunks.use, chain)
@@ -150,13 +208,15 @@ class PinfoldTier(SecondaryTierManager):
     def expect(self, request: str, keys: Sequence[Any]) -> None:
         """Defer a request's lookups until these chunks are stored, for at most `handoff_wait`."""
         groups: list[GroupId] = [group_id(key) for key in self._keys(keys, request)]
-        self._handoffs[request] = Handoff(lambda: self._poller.submit(self._chunks.peek, groups), self._handoff_s)
+        self._handoffs[request] = Handoff(
+            lambda: self._poller.submit(self._chunks.peek, groups), self._handoff_s
+        )
 
     def _row(self, number: int) -> memoryview:
         size = self.block_size_bytes
         return self._memory[number * size : (number + 1) * size]
 
-    # ---- is it there? ----------------------------------------------------------------------------------------------
+    # ---- is it there?
 
     def lookup(self, key: Any, req_context: Any) -> LookupResult:
         handoff = self._handoffs.get(req_context.req_id)
@@ -167,11 +227,18 @@ class PinfoldTier(SecondaryTierManager):
     def find(self, keys: Sequence[Any], request: str) -> list[bool]:
         """Runs in the thread of the `Finder`."""
         named = self._keys(keys, request)
-        chain = self._standalone and len(self._offloading_spec.config.groups) == 1  # the connector calls `use` instead
-        return self._chunks.find(named, len(keys) * self.block_size_bytes, request, chain=chain) if named else [False] * len(keys)
+        # The connector calls `use` instead.
+        chain = self._standalone and len(self._offloading_spec.config.groups) == 1
+        return (
+            self._chunks.find(named, len(keys) * self.block_size_bytes, request, chain=chain)
+            if named
+            else [False] * len(keys)
+        )
 
     def on_new_request(self, req_context: Any) -> Any:
-        """Ask for all of a request's chunks, not only new ones: the cluster may have lost some that the engine still has."""
+        """Ask for all of a request's chunks, not only new ones: the cluster may have lost some that
+        the engine still has.
+        """
         self._chunks.begin(req_context.req_id)
         return TierContext(policy=OffloadPolicy.REQUEST_LEVEL)
 
@@ -184,7 +251,7 @@ class PinfoldTier(SecondaryTierManager):
         self._adapters.pop(req_context.req_id, None)
         self._handoffs.pop(req_context.req_id, None)
 
-    # ---- bytes -----------------------------------------------------------------------------------------------------
+    # ---- bytes
 
     def submit_store(self, job_metadata: Any) -> None:
         self._begin(job_metadata, loads=False)
@@ -194,11 +261,23 @@ class PinfoldTier(SecondaryTierManager):
 
     def _begin(self, job: Any, *, loads: bool) -> None:
         rows, request = dict(zip(job.keys, job.chunk_ids, strict=True)), job.req_context
-        keys = sorted(rows, key=lambda key: (get_offload_group_idx(key), request.get_offload_key_position(key) or 0))
+        keys = sorted(
+            rows,
+            key=lambda key: (
+                get_offload_group_idx(key),
+                request.get_offload_key_position(key) or 0,
+            ),
+        )
         moved = Future[list[bool]]()
         if named := self._keys(keys, request.req_id):
-            chunks = [(name, [self._row(int(rows[key]))]) for name, key in zip(named, keys, strict=True)]
-            moved = self._chunks.submit(self._chunks.load, chunks) if loads else self._chunks.submit(self._store, keys, chunks)
+            chunks = [
+                (name, [self._row(int(rows[key]))]) for name, key in zip(named, keys, strict=True)
+            ]
+            moved = (
+                self._chunks.submit(self._chunks.load, chunks)
+                if loads
+                else self._chunks.submit(self._store, keys, chunks)
+            )
         else:
             moved.set_result([False] * len(keys))
         self._jobs[job.job_id] = Job(keys, loads, time.monotonic(), moved)
@@ -207,7 +286,13 @@ class PinfoldTier(SecondaryTierManager):
         stored = self._chunks.store_missing(chunks)
         if self._announced is not None:
             results = zip(keys, chunks, stored, strict=True)
-            self._announced.add({key: Entry(group_id(name), self.block_size_bytes) for key, (name, _), ok in results if ok})
+            self._announced.add(
+                {
+                    key: Entry(group_id(name), self.block_size_bytes)
+                    for key, (name, _), ok in results
+                    if ok
+                }
+            )
         return stored
 
     def get_finished_jobs(self) -> Iterable[JobResult]:
@@ -221,28 +306,40 @@ class PinfoldTier(SecondaryTierManager):
         there = [False] * len(job.keys) if error is not None else job.moved.result()
         landed = [key for key, is_there in zip(job.keys, there, strict=True) if is_there]
         if job.loads:
-            self._finder.mark_miss([key for key, is_there in zip(job.keys, there, strict=True) if not is_there])
+            self._finder.mark_miss(
+                [key for key, is_there in zip(job.keys, there, strict=True) if not is_there]
+            )
         some = tuple(landed) if job.loads and 0 < len(landed) < len(job.keys) else None
         took = time.monotonic() - job.begun
-        return JobResult(number, len(landed) == len(job.keys), some, took, len(landed) * self.block_size_bytes)
+        return JobResult(
+            number, len(landed) == len(job.keys), some, took, len(landed) * self.block_size_bytes
+        )
 
     def has_pending_work(self) -> bool:
         return bool(self._jobs)
 
     def drain_jobs(self) -> None:
-        """Wait for all transfers. vLLM calls this only during a reset, and gives a standalone tier no other sign of one."""
+        """Wait for all transfers. vLLM calls this only during a reset, and gives a standalone tier
+        no other sign of one.
+        """
         wait([job.moved for job in self._jobs.values()])
         if self._standalone:
-            self.identity.make_private("the cache was reset; to share again, use PinfoldConnector with revision_file")
+            self.identity.make_private(
+                "the cache was reset; to share again, use PinfoldConnector with revision_file"
+            )
             self.retract_events()
 
-    # ---- what is told ----------------------------------------------------------------------------------------------
+    # ---- what is told
 
     def _event(self, removed: bool, keys: list[Any], _sizes: list[int]) -> None:
-        self._events.append(OffloadingEvent(keys, self.medium, removed, self.locality, removal_expected=not removed))
+        self._events.append(
+            OffloadingEvent(keys, self.medium, removed, self.locality, removal_expected=not removed)
+        )
 
     def retract_events(self) -> None:
-        """Announce the removal of all chunks: after a change of identity, this engine cannot load them."""
+        """Announce the removal of all chunks: after a change of identity, this engine cannot load
+        them.
+        """
         if self._announced is not None:
             self._announced.clear()
 
@@ -253,7 +350,10 @@ class PinfoldTier(SecondaryTierManager):
     def build_metric_definitions(cls, extra_config: dict[str, Any]) -> dict[str, Any]:
         what = "Chunks looked up, stored and loaded through pinfold, by outcome or refusal reason."
         how_long = "Total time of pinfold lookups, stores and loads, in seconds."
-        return {METRIC: OffloadingCounterMetadata(what, ("outcome",)), TIMES: OffloadingCounterMetadata(how_long, ("work",))}
+        return {
+            METRIC: OffloadingCounterMetadata(what, ("outcome",)),
+            TIMES: OffloadingCounterMetadata(how_long, ("work",)),
+        }
 
     def get_stats(self) -> OffloadingConnectorStats | None:
         stats = OffloadingConnectorStats()

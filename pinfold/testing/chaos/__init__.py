@@ -1,5 +1,5 @@
 """Fault injection on real processes, without root. See docs/chaos.md.
 
-`cluster` is the controller. It publishes the active faults (`rules`). Each Python process runs an `agent`, which applies them to
-its own connections (`relay`) and file operations (`storage`).
+`cluster` is the controller. It publishes the active faults (`rules`). Each Python process runs an
+`agent`, which applies them to its own connections (`relay`) and file operations (`storage`).
 """

@@ -1,4 +1,6 @@
-"""Routes a process's connections to the cluster through the relay, and turns off Unix sockets and shared memory for them."""
+"""Routes a process's connections to the cluster through the relay, and turns off Unix sockets and
+shared memory for them.
+"""
 
 from __future__ import annotations
 
@@ -11,13 +13,15 @@ from pathlib import Path
 from threading import Lock
 from typing import Final
 
-from ...transport.resolver import Resolver
-from .relay import HOST, REFUSAL_S, Relay
-from .rules import POLL_S, Rules
-from .storage import StorageFaults
+from pinfold.testing.chaos.relay import HOST, REFUSAL_S, Relay
+from pinfold.testing.chaos.rules import POLL_S, Rules
+from pinfold.testing.chaos.storage import StorageFaults
+from pinfold.transport.resolver import Resolver
 
 ACTOR: Final[ContextVar[str | None]] = ContextVar("actor", default=None)
-"""Overrides the process's name for the connections of one thread. "" exempts them from all faults."""
+"""Overrides the process's name for the connections of one thread. "" exempts them from all
+faults.
+"""
 
 SITECUSTOMIZE: Final = """\
 import importlib.machinery, os, runpy, sys
@@ -31,7 +35,9 @@ if shadowed is not None:
 
 
 class Agent(Resolver):
-    """Becomes the process's resolver. Addresses outside the cluster are left to the previous one."""
+    """Becomes the process's resolver. Addresses outside the cluster are left to the previous
+    one.
+    """
 
     def __init__(self, rules: Rules, name: str) -> None:
         self._rules = rules

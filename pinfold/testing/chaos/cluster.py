@@ -12,19 +12,19 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, Self
 
-from ...client import Connection, connect, zmq_wire
-from ...core.answers import StatusReport
-from ...loops.client import LoopWire
-from ...loops.roles import ADMIN
-from ...metrics import Flat
-from ...processes import probe
-from ...processes.cluster import ETCD, ClusterError, ClusterOptions, LocalCluster, Member
-from ...settings.keys import client_key, file_of
-from ...settings.sources import Config
-from ...transport.keys import without_key
-from .agent import ACTOR, SITECUSTOMIZE, Agent
-from .relay import HOST
-from .rules import ANY, POLL_S, Rule, Rules
+from pinfold.client import Connection, connect, zmq_wire
+from pinfold.core.answers import StatusReport
+from pinfold.loops.client import LoopWire
+from pinfold.loops.roles import ADMIN
+from pinfold.metrics import Flat
+from pinfold.processes import probe
+from pinfold.processes.cluster import ETCD, ClusterError, ClusterOptions, LocalCluster, Member
+from pinfold.settings.keys import client_key, file_of
+from pinfold.settings.sources import Config
+from pinfold.testing.chaos.agent import ACTOR, SITECUSTOMIZE, Agent
+from pinfold.testing.chaos.relay import HOST
+from pinfold.testing.chaos.rules import ANY, POLL_S, Rule, Rules
+from pinfold.transport.keys import without_key
 
 CLIENT: Final = "client"
 Names = str | Iterable[str]
@@ -48,10 +48,12 @@ class InjectedFault:
 
 
 class ChaosCluster(LocalCluster):
-    """A cluster of real processes on loopback, with fault injection. Use it as a context manager, from one thread at a time.
+    """A cluster of real processes on loopback, with fault injection. Use it as a context manager,
+    from one thread at a time.
 
-    Faults address processes by name: `"directory"`, a node, `"client"` (this process), or a name given to `connect` or `spawn`.
-    `"*"` means all others. An unknown name raises ValueError. `kill`, `terminate`, `restart`, `pause` and `resume` take a name.
+    Faults address processes by name: `"directory"`, a node, `"client"` (this process), or a name
+    given to `connect` or `spawn`. `"*"` means all others. An unknown name raises ValueError.
+    `kill`, `terminate`, `restart`, `pause` and `resume` take a name.
     """
 
     def __init__(self, options: ClusterOptions | None = None, config: Config | None = None) -> None:
@@ -63,41 +65,65 @@ class ChaosCluster(LocalCluster):
         self._connections: list[Connection] = []
         self._agent: Agent | None = None
 
-    # ---- network faults --------------------------------------------------------------------------------------
+    # ---- network faults
 
     def partition(self, a: Names, b: Names = ANY, *, one_way: bool = False) -> InjectedFault:
-        """Block all traffic between `a` and `b`. With `one_way`, block only the connections that `a` opens to `b`, like a
-        firewall; if `b` is a client, block the responses that it gets from `a`."""
+        """Block all traffic between `a` and `b`.
+
+        With `one_way`, block only the connections that `a` opens to `b`, like a firewall; if `b` is
+        a client, block the responses that it gets from `a`.
+        """
         return self._network("cut", a, b, 0, one_way)
 
-    def latency(self, a: Names, b: Names = ANY, *, ms: float, one_way: bool = False) -> InjectedFault:
-        """Delay the traffic between `a` and `b` by `ms` in each direction, or only from `a` to `b`."""
+    def latency(
+        self, a: Names, b: Names = ANY, *, ms: float, one_way: bool = False
+    ) -> InjectedFault:
+        """Delay the traffic between `a` and `b` by `ms` in each direction, or only from `a` to
+        `b`.
+        """
         return self._network("latency", a, b, _positive("ms", ms) / 1_000, one_way)
 
-    def limit_bandwidth(self, a: Names, b: Names = ANY, *, bytes_per_s: float, one_way: bool = False) -> InjectedFault:
-        """Limit the traffic between each pair of processes in each direction, or only from `a` to `b`."""
+    def limit_bandwidth(
+        self, a: Names, b: Names = ANY, *, bytes_per_s: float, one_way: bool = False
+    ) -> InjectedFault:
+        """Limit the traffic between each pair of processes in each direction, or only from `a` to
+        `b`.
+        """
         return self._network("bandwidth", a, b, _positive("bytes_per_s", bytes_per_s), one_way)
 
     def slow_dns(self, name: str, *, ms: float) -> InjectedFault:
-        """Make each lookup of a server's address take `ms`. Established connections are not affected."""
+        """Make each lookup of a server's address take `ms`.
+
+        Established connections are not affected.
+        """
         return self._network("dns", ANY, name, _positive("ms", ms) / 1_000, True)
 
-    # ---- storage faults --------------------------------------------------------------------------------------
+    # ---- storage faults
 
     def slow_disk(self, name: str, *, ms: float, seen_by: Names = ANY) -> InjectedFault:
-        """Delay each read, write, sync and listing of a process's disk, or of a shared store, by `ms`."""
+        """Delay each read, write, sync and listing of a process's disk, or of a shared store, by
+        `ms`.
+        """
         return self._storage("slow", name, seen_by, _positive("ms", ms) / 1_000)
 
     def hang_disk(self, name: str, *, seen_by: Names = ANY) -> InjectedFault:
-        """Block the file operations on a process's disk or a shared store. `seen_by` limits the fault to some nodes."""
+        """Block the file operations on a process's disk or a shared store.
+
+        `seen_by` limits the fault to some nodes.
+        """
         return self._storage("hang", name, seen_by)
 
     def fill_disk(self, name: str, *, seen_by: Names = ANY) -> InjectedFault:
-        """Fail each write to a process's disk or a shared store with ENOSPC. Reads and deletes succeed."""
+        """Fail each write to a process's disk or a shared store with ENOSPC.
+
+        Reads and deletes succeed.
+        """
         return self._storage("full", name, seen_by)
 
     def heal(self) -> None:
-        """End all faults, resume paused processes, restart killed ones, and wait until all nodes are ready."""
+        """End all faults, resume paused processes, restart killed ones, and wait until all nodes
+        are ready.
+        """
         self._active.clear()
         self._publish()
         members = (self._spawned | self._members).values()
@@ -109,10 +135,15 @@ class ChaosCluster(LocalCluster):
                 self.restart(member.name)
         self.wait_ready(self.nodes)
 
-    # ---- applications ----------------------------------------------------------------------------------------
+    # ---- applications
 
-    def connect(self, name: str = CLIENT, *, endpoints: Sequence[str] = (), **config: Any) -> Connection:
-        """Open a connection that faults know as `name`. It is closed with the cluster. `config` is as for `pinfold.connect`."""
+    def connect(
+        self, name: str = CLIENT, *, endpoints: Sequence[str] = (), **config: Any
+    ) -> Connection:
+        """Open a connection that faults know as `name`.
+
+        It is closed with the cluster. `config` is as for `pinfold.connect`.
+        """
         self._add_client(name)
         key = config.pop("key", file_of(self.keys_folder, ADMIN) if self.options.keys else "")
 
@@ -120,11 +151,15 @@ class ChaosCluster(LocalCluster):
             ACTOR.set(name)  # runs in the connection's own thread
             return zmq_wire(identity, client_key(key) if key else None)
 
-        self._connections.append(connect(endpoints or self.endpoint, key=key, make_wire=make_wire, **config))
+        self._connections.append(
+            connect(endpoints or self.endpoint, key=key, make_wire=make_wire, **config)
+        )
         return self._connections[-1]
 
     def environment(self, name: str = CLIENT) -> dict[str, str]:
-        """The environment for a Python process that you start yourself, so that faults know it and its children as `name`."""
+        """The environment for a Python process that you start yourself, so that faults know it and
+        its children as `name`.
+        """
         self._add_client(name)
         folder = self._folder / "agents" / name
         if not folder.exists():
@@ -134,18 +169,24 @@ class ChaosCluster(LocalCluster):
         return environment | {"PYTHONPATH": f"{folder}{os.pathsep}{environment['PYTHONPATH']}"}
 
     def spawn(self, name: str, command: Sequence[str | Path], *, port: int = 0) -> Member:
-        """Start any program as the process `name`, and wait until it listens on loopback `port`, if given. Its disk is the folder
-        `data / name`. May be called before `start`, for a service that the cluster needs."""
+        """Start any program as the process `name`, and wait until it listens on loopback `port`, if
+        given. Its disk is the folder `data / name`. May be called before `start`, for a service
+        that the cluster needs.
+        """
         self._prepare()
         if name in self._members or name in self._spawned:
             raise ValueError(f"a process named {name!r} already exists")
         self._add_client(name)
-        self._spawned[name] = Member(name, tuple(map(str, command)), self.data, f"tcp://{HOST}:{port}" if port else "")
+        self._spawned[name] = Member(
+            name, tuple(map(str, command)), self.data, f"tcp://{HOST}:{port}" if port else ""
+        )
         return self.restart(name)
 
     def address(self, target: str, *, source: str = CLIENT, port: int = 0) -> str:
-        """`HOST:PORT` at which `source` reaches `target` subject to network faults, for protocols other than pinfold's.
-        `port` is needed for a second port of `target`, or before it is spawned."""
+        """`HOST:PORT` at which `source` reaches `target` subject to network faults, for protocols
+        other than pinfold's. `port` is needed for a second port of `target`, or before it is
+        spawned.
+        """
         self._prepare()
         assert self._agent is not None
         if not port and target not in self._ports:
@@ -156,7 +197,7 @@ class ChaosCluster(LocalCluster):
         self._publish()
         return f"{HOST}:{self._agent.relayed(source, target, port or self._ports[target])}"
 
-    # ---- observation, exempt from network faults -------------------------------------------------------------
+    # ---- observation, exempt from network faults
 
     def status(self, timeout_ms: int = 5_000) -> StatusReport:
         """The directory's status report. Network faults do not apply to this query."""
@@ -177,7 +218,10 @@ class ChaosCluster(LocalCluster):
             time.sleep(5 * POLL_S)
 
     def wait_ready(self, names: Iterable[str] = (), timeout_ms: int = 0) -> None:
-        """Wait until these nodes (default: all running ones) accept new groups. Raises ClusterError."""
+        """Wait until these nodes (default: all running ones) accept new groups.
+
+        Raises ClusterError.
+        """
         with exempt():
             super().wait_ready(names, timeout_ms)
 
@@ -208,7 +252,7 @@ class ChaosCluster(LocalCluster):
             if agent is not None:
                 agent.close()
 
-    # ---- internals -------------------------------------------------------------------------------------------
+    # ---- internals
 
     def _prepare(self) -> None:
         if self._agent is None:
@@ -231,35 +275,54 @@ class ChaosCluster(LocalCluster):
         member.paused, environment = False, self.environment(member.name)
         with member.log_file.open("ab") as log:
             member.process = subprocess.Popen(
-                member.arguments, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment, process_group=0
+                member.arguments,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                env=environment,
+                process_group=0,
             )
 
     def _etcd_urls(self, source: str = "") -> tuple[str, ...]:
-        return tuple(self.address(name, source=source) for name in self._of_kind(ETCD)) if source else super()._etcd_urls()
+        return (
+            tuple(self.address(name, source=source) for name in self._of_kind(ETCD))
+            if source
+            else super()._etcd_urls()
+        )
 
     def _signal(self, member: Member, number: int) -> None:
         if pid := member.pid:
             with suppress(ProcessLookupError):
-                os.killpg(pid, number)  # each member leads its own group, so this includes its workers
+                # Each member leads its own group, so this includes its workers.
+                os.killpg(pid, number)
 
     def _await_up(self, member: Member) -> None:
         if member.name not in self._spawned:
             super()._await_up(member)
         elif member.endpoint:
-            self.wait_until(lambda: not member.alive or not probe.why_unreached(member.endpoint), self.options.start_ms)
+            self.wait_until(
+                lambda: not member.alive or not probe.why_unreached(member.endpoint),
+                self.options.start_ms,
+            )
             self._raise_for_ended([member.name])
 
     def _add_client(self, name: str) -> None:
         if not re.fullmatch(r"\w[\w.-]{0,127}", name):
-            raise ValueError(f"invalid process name {name!r}: use up to 128 letters, digits, '_', '.' and '-'")
+            raise ValueError(
+                f"invalid process name {name!r}: use up to 128 letters, digits, '_', '.' and '-'"
+            )
         self._clients.add(name)
 
     def _names(self, names: Names) -> list[str]:
-        return [_known(name, {ANY, *self._clients}) for name in ([names] if isinstance(names, str) else names)]
+        return [
+            _known(name, {ANY, *self._clients})
+            for name in ([names] if isinstance(names, str) else names)
+        ]
 
     def _network(self, kind: str, a: Names, b: Names, value: float, one_way: bool) -> InjectedFault:
         sources, targets = self._names(a), self._names(b)
-        if ANY in sources + targets and len(sources + targets) > 2:  # the members of a group stay connected to each other
+        # The members of a group stay connected to each other.
+        if ANY in sources + targets and len(sources + targets) > 2:
             others = sorted(self._clients - {*sources, *targets})
             sources, targets = (others if ANY in side else side for side in (sources, targets))
         pairs = {(source, target) for source in sources for target in targets}
@@ -270,11 +333,20 @@ class ChaosCluster(LocalCluster):
     def _storage(self, kind: str, name: str, seen_by: Names, value: float = 0) -> InjectedFault:
         folders = {each: self.data / each for each in self._members | self._spawned}
         folders |= {each: self.data / "stores" / each for each in self.options.stores}
-        folders |= {each: store.path for each, store in self.config.settings.stores.items() if isinstance(store.path, Path)}
+        folders |= {
+            each: store.path
+            for each, store in self.config.settings.stores.items()
+            if isinstance(store.path, Path)
+        }
         folder = folders[_known(name, folders)]
         if name in self._spawned and not (self._folder / "agents" / name / "installed").exists():
-            raise ClusterError(f"storage faults need a running Python process, and {name} is not one: pause it instead")
-        return self._inject([Rule(kind, source, str(folder.resolve()), value) for source in self._names(seen_by)])
+            raise ClusterError(
+                f"storage faults need a running Python process, and {name} is not one: pause it "
+                "instead"
+            )
+        return self._inject(
+            [Rule(kind, source, str(folder.resolve()), value) for source in self._names(seen_by)]
+        )
 
     def _inject(self, rules: list[Rule]) -> InjectedFault:
         if self._agent is None:
@@ -289,7 +361,9 @@ class ChaosCluster(LocalCluster):
         return InjectedFault(heal)
 
     def _publish(self) -> None:
-        self._rules.publish([rule for rules in self._active.values() for rule in rules], self._ports)
+        self._rules.publish(
+            [rule for rules in self._active.values() for rule in rules], self._ports
+        )
 
 
 @contextmanager

@@ -1,6 +1,7 @@
 """A loopback TCP relay that stalls, delays and throttles connections.
 
-A partition stalls data and does not reset connections, like a network that drops packets: TCP delivers the data after it heals.
+A partition stalls data and does not reset connections, like a network that drops packets: TCP
+delivers the data after it heals.
 """
 
 from __future__ import annotations
@@ -12,14 +13,16 @@ from contextlib import suppress
 from threading import Lock, Thread
 from typing import Final
 
-from .rules import POLL_S, Rules
+from pinfold.testing.chaos.rules import POLL_S, Rules
 
 HOST: Final = "127.0.0.1"
 CHUNK_BYTES: Final = 128 << 10
 CHUNKS_MAX: Final = 64
 """Chunks in flight in one direction of a connection. Beyond that, the sender feels backpressure."""
 REFUSAL_S: Final = 0.1
-"""Delay before closing a connection to a dead server. The relay has accepted it, so the peer would retry without backoff."""
+"""Delay before closing a connection to a dead server. The relay has accepted it, so the peer would
+retry without backoff.
+"""
 SLICE_S: Final = 0.05
 """A bandwidth limit sends this much of a second's bytes at once."""
 
@@ -45,7 +48,9 @@ class Relay:
             if listener is None:
                 listener = self._listeners[source, target, port] = socket.create_server((HOST, 0))
                 listener.setblocking(False)
-                asyncio.run_coroutine_threadsafe(self._accept(listener, source, target, port), self._loop)
+                asyncio.run_coroutine_threadsafe(
+                    self._accept(listener, source, target, port), self._loop
+                )
             return int(listener.getsockname()[1])
 
     def close(self) -> None:
@@ -78,7 +83,8 @@ class Relay:
                 end.setblocking(False)
                 end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             while self._rules.values("cut", source, target):
-                if near.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1) != b"\x01":  # no longer ESTABLISHED
+                # No longer ESTABLISHED.
+                if near.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1) != b"\x01":
                     return
                 await asyncio.sleep(POLL_S)
             try:
@@ -87,22 +93,33 @@ class Relay:
                 await asyncio.sleep(REFUSAL_S)
                 return
             async with asyncio.TaskGroup() as tasks:
-                for reader, writer, path in ((near, far, (source, target)), (far, near, (target, source))):
+                for reader, writer, path in (
+                    (near, far, (source, target)),
+                    (far, near, (target, source)),
+                ):
                     chunks: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(CHUNKS_MAX)
                     tasks.create_task(self._read(reader, chunks))
                     tasks.create_task(self._write(writer, chunks, (source, target), path))
 
     async def _read(self, end: socket.socket, chunks: asyncio.Queue[tuple[float, bytes]]) -> None:
-        buffer = memoryview(bytearray(CHUNK_BYTES))  # a new one for each read would fragment the heap
+        # A new one for each read would fragment the heap.
+        buffer = memoryview(bytearray(CHUNK_BYTES))
         with suppress(OSError):
             while count := await self._loop.sock_recv_into(end, buffer):
                 await chunks.put((time.monotonic(), bytes(buffer[:count])))
         await chunks.put((time.monotonic(), b""))
 
     async def _write(
-        self, end: socket.socket, chunks: asyncio.Queue[tuple[float, bytes]], connection: tuple[str, str], path: tuple[str, str]
+        self,
+        end: socket.socket,
+        chunks: asyncio.Queue[tuple[float, bytes]],
+        connection: tuple[str, str],
+        path: tuple[str, str],
     ) -> None:
-        """`connection`: the process that opened it, then the server. `path`: the sender, then the receiver."""
+        """`connection`: the process that opened it, then the server.
+
+        `path`: the sender, then the receiver.
+        """
         rules = self._rules
         while True:
             read_at, data = await chunks.get()
@@ -110,7 +127,8 @@ class Relay:
                 await asyncio.sleep(min(left, POLL_S))
             while self._is_cut(connection, path):  # noqa: ASYNC110  another process changes the rules
                 await asyncio.sleep(POLL_S)
-            with suppress(OSError):  # the reader of this socket sees the failure too, and passes it on
+            # The reader of this socket sees the failure too, and passes it on.
+            with suppress(OSError):
                 await self._send(end, memoryview(data), path)
                 if not data:
                     end.shutdown(socket.SHUT_WR)
@@ -120,14 +138,19 @@ class Relay:
     def _is_cut(self, connection: tuple[str, str], path: tuple[str, str]) -> bool:
         """No connection is ever opened to a client, so a cut towards it blocks the responses."""
         rules = self._rules
-        return bool(rules.values("cut", *connection) or (path[1] not in rules.ports and rules.values("cut", *path)))
+        return bool(
+            rules.values("cut", *connection)
+            or (path[1] not in rules.ports and rules.values("cut", *path))
+        )
 
     async def _send(self, end: socket.socket, data: memoryview, path: tuple[str, str]) -> None:
         while data:
             size = len(data)
             if rates := self._rules.values("bandwidth", *path):
                 size, now = min(size, int(min(rates) * SLICE_S) + 1), time.monotonic()
-                until = self._busy_until[path] = max(now, self._busy_until.get(path, 0)) + size / min(rates)
+                until = self._busy_until[path] = max(
+                    now, self._busy_until.get(path, 0)
+                ) + size / min(rates)
                 await asyncio.sleep(until - now)
             await self._loop.sock_sendall(end, data[:size])
             data = data[size:]

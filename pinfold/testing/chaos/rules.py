@@ -1,4 +1,6 @@
-"""The active faults and the cluster's layout, shared between the controller and its processes through a file."""
+"""The active faults and the cluster's layout, shared between the controller and its processes
+through a file.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,10 @@ _STAMP_BYTES: Final = 8
 
 
 class Rule(NamedTuple):
-    """One fault of process `source`. `target` is a process for network faults, and a folder for storage faults."""
+    """One fault of process `source`.
+
+    `target` is a process for network faults, and a folder for storage faults.
+    """
 
     kind: str
     source: str
@@ -25,7 +30,9 @@ class Rule(NamedTuple):
 
 
 class Rules:
-    """A change takes effect in all processes before `publish` returns: readers check a stamp in shared memory at each use."""
+    """A change takes effect in all processes before `publish` returns: readers check a stamp in
+    shared memory at each use.
+    """
 
     def __init__(self, folder: Path) -> None:
         self._file = folder / "rules.json"
@@ -58,4 +65,8 @@ class Rules:
         return [rule for rule in self._load()[1] if rule.source in (source, ANY)]
 
     def values(self, kind: str, source: str, target: str) -> list[float]:
-        return [rule.value for rule in self.of(source) if rule.kind == kind and rule.target in (target, ANY)]
+        return [
+            rule.value
+            for rule in self.of(source)
+            if rule.kind == kind and rule.target in (target, ANY)
+        ]

@@ -1,4 +1,6 @@
-"""Applies slow, hung and full storage to one process, by wrapping the file functions of `os` and LMDB's commit."""
+"""Applies slow, hung and full storage to one process, by wrapping the file functions of `os` and
+LMDB's commit.
+"""
 
 from __future__ import annotations
 
@@ -10,14 +12,34 @@ from contextlib import suppress
 from functools import wraps
 from typing import Any, Final
 
-from ...backends.base import StoreFull
-from ...core.driver import Outcome
-from .rules import POLL_S, Rule, Rules
+from pinfold.backends.base import StoreFull
+from pinfold.core.driver import Outcome
+from pinfold.testing.chaos.rules import POLL_S, Rule, Rules
 
 WRITES: Final = ("write", "writev", "pwrite", "pwritev", "posix_fallocate")
-TRANSFERS: Final = (*WRITES, "read", "readv", "pread", "preadv", "fsync", "fdatasync", "listdir", "scandir")
+TRANSFERS: Final = (
+    *WRITES,
+    "read",
+    "readv",
+    "pread",
+    "preadv",
+    "fsync",
+    "fdatasync",
+    "listdir",
+    "scandir",
+)
 """Slow storage delays these. Hung storage also blocks `METADATA`."""
-METADATA: Final = ("open", "stat", "lstat", "rename", "replace", "link", "unlink", "ftruncate", "statvfs")
+METADATA: Final = (
+    "open",
+    "stat",
+    "lstat",
+    "rename",
+    "replace",
+    "link",
+    "unlink",
+    "ftruncate",
+    "statvfs",
+)
 
 
 class StorageFaults:
@@ -31,7 +53,7 @@ class StorageFaults:
         for call in (*TRANSFERS, *METADATA):
             setattr(os, call, self._wrap(call, getattr(os, call)))
         with suppress(ImportError):
-            from ...backends.metadata.lmdb_database import Database
+            from pinfold.backends.metadata.lmdb_database import Database
 
             commit = Database.write
 
@@ -39,7 +61,9 @@ class StorageFaults:
                 try:
                     self._apply("write", database.folder)
                 except OSError as error:
-                    return Outcome.NOT_DONE, StoreFull(f"cannot write to the store in {database.folder}: {error.strerror}")
+                    return Outcome.NOT_DONE, StoreFull(
+                        f"cannot write to the store in {database.folder}: {error.strerror}"
+                    )
                 return commit(database, *arguments, **options)
 
             setattr(Database, "write", write)  # noqa: B010  type checkers reject the assignment
@@ -66,9 +90,15 @@ class StorageFaults:
                 return
 
     def _matching(self, file: Any) -> list[Rule]:
-        rules = [rule for rule in self._rules.of(self._name) if rule.kind in ("slow", "hang", "full")]
+        rules = [
+            rule for rule in self._rules.of(self._name) if rule.kind in ("slow", "hang", "full")
+        ]
         if rules:
             with suppress(OSError, TypeError):  # the real call reports a bad argument
-                path = os.readlink(f"/proc/self/fd/{file}") if isinstance(file, int) else os.path.abspath(os.fsdecode(file))
+                path = (
+                    os.readlink(f"/proc/self/fd/{file}")
+                    if isinstance(file, int)
+                    else os.path.abspath(os.fsdecode(file))
+                )
                 return [rule for rule in rules if f"{path}/".startswith(f"{rule.target}/")]
         return []

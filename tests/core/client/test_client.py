@@ -12,7 +12,7 @@ from pinfold.core.client.calls import Call, Calls, Do, Done, Failed, SendApart
 from pinfold.core.client.pacing import BreakerLimits
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import GroupId, HoldId, NodeName, SessionId, Tier
-from tests.client_world import CLIENT, COPY, Script, hold_of, put_of, route_of
+from tests.support.client_harness import CLIENT, COPY, Script, hold_of, put_of, route_of
 
 G = GroupId(b"g" * 16)
 PUT = put_of("p")
@@ -23,7 +23,7 @@ def referred(command: c.Command, group: GroupId = G) -> a.Referred:
     return a.Referred(group, hold_of(command), 3)
 
 
-# ---- exactly once ----------------------------------------------------------------------------------------------
+# ---- exactly once
 
 
 def test_the_first_command_opens_a_session_and_is_number_one() -> None:
@@ -92,7 +92,9 @@ def test_a_refusal_at_the_door_repeats_the_same_number(reason: str) -> None:
     assert isinstance(s.replies["x"], Done)
 
 
-def test_a_command_that_the_store_could_not_take_is_told_at_once_and_its_number_is_ended_when_it_can() -> None:
+def test_a_command_that_the_store_could_not_take_is_told_at_once_and_its_number_is_ended_when_it_can() -> (
+    None
+):
     s = Script()
     s.call("x", Do(c.Ref(G)))
     s.open()
@@ -182,7 +184,7 @@ def test_an_answer_for_another_group_is_a_conflict_and_the_session_is_given_up()
     assert s.body(c.Ref).sequence == 1
 
 
-# ---- deadlines and cancels -------------------------------------------------------------------------------------
+# ---- deadlines and cancels
 
 
 def test_at_the_deadline_the_caller_is_told_and_the_number_is_cancelled_until_answered() -> None:
@@ -232,14 +234,20 @@ def test_every_hold_of_a_cancelled_batch_is_given_back() -> None:
         a.PrefixPinned((route_of(PUT),), hold_of(command, 3), 3),
     )
     s.answer(command, a.BatchAnswer(items, 3))
-    assert s.body(c.Batch).body.items == (c.Unref(hold_of(command)), c.Unpin(hold_of(command, 2)), c.Unpin(hold_of(command, 3)))
+    assert s.body(c.Batch).body.items == (
+        c.Unref(hold_of(command)),
+        c.Unpin(hold_of(command, 2)),
+        c.Unpin(hold_of(command, 3)),
+    )
 
 
-# ---- commands that share a number --------------------------------------------------------------------------------
+# ---- commands that share a number
 
 
 def together(*groups: GroupId, **changes: Any) -> tuple[Script, c.Command]:
-    """A script in which a `Ref` for each group has been sent under one number; the calls are 0, 1, ..."""
+    """A script in which a `Ref` for each group has been sent under one number; the calls are 0, 1,
+    ...
+    """
     s = Script(**changes)
     s.step(Calls(tuple([Call(call, Do(c.Ref(group))) for call, group in enumerate(groups)])))
     s.open()
@@ -252,12 +260,21 @@ H = GroupId(b"h" * 16)
 
 
 def both(command: c.Command) -> a.BatchAnswer:
-    return a.BatchAnswer((a.Referred(G, hold_of(command), 3), a.Referred(H, hold_of(command, 1), 3)), 3)
+    return a.BatchAnswer(
+        (a.Referred(G, hold_of(command), 3), a.Referred(H, hold_of(command, 1), 3)), 3
+    )
 
 
-def test_commands_that_wait_together_share_a_number_and_each_call_gets_its_part_of_the_answer() -> None:
+def test_commands_that_wait_together_share_a_number_and_each_call_gets_its_part_of_the_answer() -> (
+    None
+):
     s, command = together(G, H)
-    s.answer(command, a.BatchAnswer((a.Refused(Refusal("UnknownGroup"), 3), a.Referred(H, hold_of(command, 1), 3)), 3))
+    s.answer(
+        command,
+        a.BatchAnswer(
+            (a.Refused(Refusal("UnknownGroup"), 3), a.Referred(H, hold_of(command, 1), 3)), 3
+        ),
+    )
     assert s.failed(0) == "UnknownGroup"
     assert s.replies[1].value.hold == hold_of(command, 1)
     assert list(s.client.state.holds) == [hold_of(command, 1)]

@@ -4,14 +4,16 @@ import pytest
 
 from pinfold.core.client.calls import Done, GetGroup
 from pinfold.core.ids import HoldId
-from tests.client_cluster import FakeCluster, run_to_quiet
-from tests.client_world import Script, put_of
+from tests.support.client_harness import Script, put_of
+from tests.support.fake_cluster import FakeCluster, run_to_quiet
 
 G = put_of("p", blocks=3).spec.group
 
 
 def story(event: str, at: int, keep_pin: bool) -> tuple[Script, FakeCluster, list[HoldId]]:
-    """Put a group, then get it; at the `at`-th message something happens; then the world is healthy until all is quiet."""
+    """Put a group, then get it; at the `at`-th message something happens; then the world is healthy
+    until all is quiet.
+    """
     s, cluster = Script(node_attempts=2), FakeCluster()
     s.call("put", put_of("p", blocks=3, keep_pin=keep_pin), timeout_ms=20_000)
     delivered, got = 0, False
@@ -58,14 +60,20 @@ EVENTS = ["lose message", "lose answer", "twice", "cancel", "end session", "evic
 
 @pytest.mark.parametrize("keep_pin", [False, True])
 @pytest.mark.parametrize("event", EVENTS)
-def test_whatever_happens_at_whatever_moment_nothing_is_left_behind(event: str, keep_pin: bool) -> None:
+def test_whatever_happens_at_whatever_moment_nothing_is_left_behind(
+    event: str, keep_pin: bool
+) -> None:
     for at in range(1, 16):
         s, cluster, kept = story(event, at, keep_pin)
         assert sorted(s.replies) == ["get", "put"], (event, at)
         live = [hold for hold in kept if hold not in s.client.state.lost_holds]
         assert sorted(cluster.holds) == sorted(live), (event, at)
         assert sorted(s.client.state.holds) == sorted(live), (event, at)
-        writing = [copy for copy, record in cluster.copies.items() if record.sealed is None and not record.over]
+        writing = [
+            copy
+            for copy, record in cluster.copies.items()
+            if record.sealed is None and not record.over
+        ]
         assert writing == [], (event, at)
         if event in ("lose message", "lose answer", "twice", "node down"):
             assert all(isinstance(reply, Done) for reply in s.replies.values()), (event, at)

@@ -1,4 +1,6 @@
-"""`GetGroup` and `ReadRoute`: routes that are stale, nodes that are lost, groups that move; and never a hold left behind."""
+"""`GetGroup` and `ReadRoute`: routes that are stale, nodes that are lost, groups that move; and
+never a hold left behind.
+"""
 
 from typing import Any
 
@@ -13,7 +15,7 @@ from pinfold.core.client.state import Degradation
 from pinfold.core.errors import Refusal
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, GroupId, MovePolicy, NodeName, Peer, Reason, SessionId, State
-from tests.client_world import Script, blocks_of, hold_of, pinned, put_of, route_of
+from tests.support.client_harness import Script, blocks_of, hold_of, pinned, put_of, route_of
 
 PUT = put_of("g", blocks=3)
 G = PUT.spec.group
@@ -52,7 +54,12 @@ def test_a_read_asks_for_a_route_and_takes_no_pin() -> None:
     assert read.blocks == (0, 1, 2)
     s.step(blocks_of(read, PUT))
     got = s.replies["x"].value
-    assert (got.blocks, got.checksums, got.data, got.hold) == ((0, 1, 2), PUT.checksums, PUT.data, None)
+    assert (got.blocks, got.checksums, got.data, got.hold) == (
+        (0, 1, 2),
+        PUT.checksums,
+        PUT.data,
+        None,
+    )
     assert s.none_sent(c.OpenSession)
     s.call("y", GetGroup(G))  # now its route is known
     assert s.none_sent(c.Locate)
@@ -84,12 +91,21 @@ def test_reads_that_begin_together_ask_for_their_routes_together() -> None:
     assert s.failed(2) == "UnknownGroup"
     for read, put in zip(reads, (PUT, other, PUT), strict=True):
         s.step(blocks_of(read, put))
-    assert [s.replies[number].value.data for number in (0, 1, 3)] == [PUT.data, other.data, PUT.data]
+    assert [s.replies[number].value.data for number in (0, 1, 3)] == [
+        PUT.data,
+        other.data,
+        PUT.data,
+    ]
 
 
 @pytest.mark.parametrize(
     ("state", "reason"),
-    [(-1, "UnknownGroup"), (State.WRITING, "NotSealed"), (State.EVICTING, "Unreadable"), (State.LOCAL, "Unreadable")],
+    [
+        (-1, "UnknownGroup"),
+        (State.WRITING, "NotSealed"),
+        (State.EVICTING, "Unreadable"),
+        (State.LOCAL, "Unreadable"),
+    ],
 )
 def test_what_is_not_there_is_refused_with_its_reason(state: int, reason: str) -> None:
     s = Script()
@@ -131,7 +147,19 @@ def test_chunks_are_pipelined_and_put_together_in_order() -> None:
 def test_payloads_may_be_left_out() -> None:
     s = begun()
     read = s.take(r.Read)
-    s.step(r.Blocks(NodeName("n1"), read.token, read.copy, read.blocks, PUT.spec.sizes, "crc32", PUT.checksums, 1, ()))
+    s.step(
+        r.Blocks(
+            NodeName("n1"),
+            read.token,
+            read.copy,
+            read.blocks,
+            PUT.spec.sizes,
+            "crc32",
+            PUT.checksums,
+            1,
+            (),
+        )
+    )
     assert s.replies["x"].value.data == ()
 
 
@@ -209,10 +237,18 @@ def test_an_overloaded_node_is_asked_again_without_costing_an_attempt() -> None:
 
 @pytest.mark.parametrize(
     "wrong",
-    [{"copy": CopyId(0, 99, 0)}, {"blocks": (0, 1)}, {"checksums": (1, 2)}, {"sizes": (4, 4)}, {"data": (b"only one",)}],
+    [
+        {"copy": CopyId(0, 99, 0)},
+        {"blocks": (0, 1)},
+        {"checksums": (1, 2)},
+        {"sizes": (4, 4)},
+        {"data": (b"only one",)},
+    ],
     ids=["copy", "blocks", "checksums", "sizes", "data"],
 )
-def test_an_answer_with_other_blocks_than_were_asked_for_is_never_given_to_the_caller(wrong: dict[str, Any]) -> None:
+def test_an_answer_with_other_blocks_than_were_asked_for_is_never_given_to_the_caller(
+    wrong: dict[str, Any],
+) -> None:
     s = begun(route_attempts=1)
     answer = blocks_of(s.take(r.Read), PUT)
     for name, value in wrong.items():
@@ -221,7 +257,9 @@ def test_an_answer_with_other_blocks_than_were_asked_for_is_never_given_to_the_c
     assert s.failed("x") == "AttemptsUsed"
 
 
-def test_checksums_and_sizes_are_compared_with_the_records_manifest_by_whoever_knows_an_id_alone() -> None:
+def test_checksums_and_sizes_are_compared_with_the_records_manifest_by_whoever_knows_an_id_alone() -> (
+    None
+):
     s = begun(route_attempts=1)
     answer = blocks_of(s.take(r.Read), PUT)
     answer.checksums = (1, 2, 4)
@@ -238,7 +276,7 @@ def test_checksums_and_sizes_are_compared_with_the_records_manifest_by_whoever_k
     assert s.failed("z") == "ManifestMismatch"
 
 
-# ---- while it moves --------------------------------------------------------------------------------------------
+# ---- while it moves
 
 
 @pytest.mark.parametrize("policy", [MovePolicy.WAIT, MovePolicy.TARGET])
@@ -300,7 +338,11 @@ def test_only_failed_loads_from_a_store_use_up_the_attempts(outcome: str) -> Non
     s.open()
     for revision in range(8, 7 + s.client.config.route_attempts):
         s.answer(s.body(c.Replicate), a.ReplicaAccepted(G, CopyId(0, revision, 0), revision))
-        s.tell(s.take(c.Await).token, a.Awaited(G, outcome, 1, revision, Reason.NONE), revision=revision)
+        s.tell(
+            s.take(c.Await).token,
+            a.Awaited(G, outcome, 1, revision, Reason.NONE),
+            revision=revision,
+        )
         if outcome == "gone":
             s.pass_ms(100)
         s.routed(PUT, address=Peer(""), revision=revision)
@@ -342,7 +384,7 @@ def test_a_group_in_a_store_comes_where_the_directory_chooses_if_no_node_is_near
     assert s.replies["x"].value.data == PUT.data, "a put waits for such a node, too"
 
 
-# ---- deadlines, cancels, sessions --------------------------------------------------------------------------------
+# ---- deadlines, cancels, sessions
 
 
 def test_a_cancelled_read_releases_its_pin() -> None:
@@ -390,7 +432,7 @@ def test_a_session_that_was_closed_by_the_caller_is_not_followed_by_another() ->
     assert s.failed("x") == "SessionEnded"
 
 
-# ---- without a directory ---------------------------------------------------------------------------------------
+# ---- without a directory
 
 
 def cached(**changes: Any) -> Script:
@@ -434,7 +476,11 @@ def test_local_only_reads_by_the_cached_route_at_the_near_node() -> None:
 
 @pytest.mark.parametrize(
     ("near", "op"),
-    [("n2", GetGroup(G)), ("n1", GetGroup(GroupId(b"unknown." * 2))), ("n1", GetGroup(G, keep_pin=True))],
+    [
+        ("n2", GetGroup(G)),
+        ("n1", GetGroup(GroupId(b"unknown." * 2))),
+        ("n1", GetGroup(G, keep_pin=True)),
+    ],
     ids=["other node", "unknown", "pin wanted"],
 )
 def test_local_only_refuses_what_is_not_there(near: str, op: GetGroup) -> None:

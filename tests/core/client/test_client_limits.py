@@ -13,12 +13,21 @@ from pinfold.core.client import Client
 from pinfold.core.client.calls import Ask, AskNode, Do, Done, Failed, GetGroup
 from pinfold.core.client.pacing import BreakerLimits
 from pinfold.core.client.routes import is_news, learn, remember
+from pinfold.core.client.rpc import Turn
 from pinfold.core.client.state import Degradation
-from pinfold.core.client.wire import Turn
 from pinfold.core.errors import Refusal
 from pinfold.core.events import PeerReturned, PeerUnreachable
 from pinfold.core.ids import CopyId, GroupId, HoldId, MovePolicy, NodeName, Peer, Reason
-from tests.client_world import CLIENT, DIRECTORY, NODE, Script, hold_of, pinned, put_of, route_of
+from tests.support.client_harness import (
+    CLIENT,
+    DIRECTORY,
+    NODE,
+    Script,
+    hold_of,
+    pinned,
+    put_of,
+    route_of,
+)
 
 G = GroupId(b"g" * 16)
 PUT = put_of("p")
@@ -29,7 +38,7 @@ def referred(command: c.Command, group: GroupId = G) -> a.Referred:
     return a.Referred(group, hold_of(command), 3)
 
 
-# ---- queries ---------------------------------------------------------------------------------------------------
+# ---- queries
 
 
 def test_a_query_is_filled_in_asked_and_answered() -> None:
@@ -111,7 +120,7 @@ def test_a_question_to_a_node() -> None:
     assert s.replies["n"] == Done(answer)
 
 
-# ---- limits, rates, breakers -----------------------------------------------------------------------------------
+# ---- limits, rates, breakers
 
 
 def test_at_the_limit_of_calls_a_call_is_refused_but_not_one_that_gives_back() -> None:
@@ -185,8 +194,13 @@ def test_a_silent_directory_opens_its_breaker_and_new_calls_are_refused_at_once(
 
 
 @pytest.mark.parametrize("patient", [True, False])
-def test_what_gives_back_is_taken_while_the_breaker_is_open_and_sent_when_it_lets_it_through(patient: bool) -> None:
-    """A caller that is done with a hold must be able to say so. Whether it waits or not, the release is not forgotten."""
+def test_what_gives_back_is_taken_while_the_breaker_is_open_and_sent_when_it_lets_it_through(
+    patient: bool,
+) -> None:
+    """A caller that is done with a hold must be able to say so.
+
+    Whether it waits or not, the release is not forgotten.
+    """
     s = Script(breaker=BREAKER)
     s.call("x", Do(c.Ref(G)))
     s.open()
@@ -324,7 +338,11 @@ def test_a_route_that_leads_nowhere_still_says_what_is_too_old_to_be_read_nearby
     s.deny(s.take(r.Read), "StaleCopy")
     s.tell(s.take(c.Locate).token, a.Located((), (a.Missing(P, -1, Reason.NONE),)), revision=10)
     assert s.failed("q") == "UnknownGroup"
-    assert [is_news(s.client.state, P, CopyId(0, revision, 0)) for revision in (8, 9, 10)] == [False, True, True]
+    assert [is_news(s.client.state, P, CopyId(0, revision, 0)) for revision in (8, 9, 10)] == [
+        False,
+        True,
+        True,
+    ]
 
 
 class Watched(OrderedDict[Any, Any]):
@@ -358,7 +376,10 @@ class Watched(OrderedDict[Any, Any]):
 def test_who_asks_in_the_middle_of_a_step_what_may_be_read_nearby_does_not_get_less(
     look: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Another thread does. `look` 0: at each change of the step; else: the step comes between its looks."""
+    """Another thread does.
+
+    `look` 0: at each change of the step; else: the step comes between its looks.
+    """
     old, moved = CopyId(0, 5, 0), a.MoveAccepted(P, CopyId(0, 12, 0), 12, False, 12)
     s = Script()
     s.client.state.routes, s.client.state.left = Watched(), Watched()

@@ -14,7 +14,16 @@ from pinfold.core.errors import Refusal
 from pinfold.core.events import PeerUnreachable
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, NodeName, Reason, State, Tier
-from tests.client_world import COPY, NODE, Script, hold_of, manifest_of, pinned, put_of, route_of
+from tests.support.client_harness import (
+    COPY,
+    NODE,
+    Script,
+    hold_of,
+    manifest_of,
+    pinned,
+    put_of,
+    route_of,
+)
 
 PUT = put_of("p", blocks=3)
 OTHER_BYTES = PutGroup(PUT.spec, (7, 8, 9))
@@ -31,7 +40,9 @@ def begun(op: PutGroup = PUT, **changes: Any) -> tuple[Script, c.Command]:
 
 
 def created(s: Script, create: c.Command) -> None:
-    s.answer(create, a.Created(G, COPY, N1, NODE, hold_of(create) if create.body.pin else None, 5, 5))
+    s.answer(
+        create, a.Created(G, COPY, N1, NODE, hold_of(create) if create.body.pin else None, 5, 5)
+    )
 
 
 def written(s: Script) -> r.Write:
@@ -65,11 +76,21 @@ def undone(s: Script, pins: int = 0) -> None:
 
 def test_create_write_and_be_told() -> None:
     s, create = begun(put_of("p", blocks=3, node=N1, tier=Tier.SSD, request="r"))
-    assert (create.body.node, create.body.tier, create.body.request, create.body.pin) == (N1, Tier.SSD, "r", False)
+    assert (create.body.node, create.body.tier, create.body.request, create.body.pin) == (
+        N1,
+        Tier.SSD,
+        "r",
+        False,
+    )
     assert create.body.write_ms == 10_000
     created(s, create)
     write = written(s)
-    assert (write.copy, write.blocks, write.checksums, write.data) == (COPY, (0, 1, 2), PUT.checksums, PUT.data)
+    assert (write.copy, write.blocks, write.checksums, write.data) == (
+        COPY,
+        (0, 1, 2),
+        PUT.checksums,
+        PUT.data,
+    )
     readable(s, create)
     assert s.replies["x"] == Done(PutDone(G, COPY, None, True), 1, 9)
     assert not s.client.state.exchanges
@@ -141,7 +162,8 @@ def test_not_more_bytes_are_under_way_to_a_node_than_the_limit() -> None:
     batch = s.body(c.Batch)
     assert [item.spec for item in batch.body.items] == [op.spec for op in others]
     items = [
-        a.Created(op.spec.group, CopyId(0, 5, at), N1, NODE, None, 5, 5) for at, op in enumerate(others)
+        a.Created(op.spec.group, CopyId(0, 5, at), N1, NODE, None, 5, 5)
+        for at, op in enumerate(others)
     ]
     s.answer(batch, a.BatchAnswer(tuple(items), 5))
     writes = [message for _, message in s.sent if isinstance(message, r.Write)]
@@ -310,7 +332,9 @@ def test_a_silent_node_costs_an_attempt_each_and_they_are_bounded() -> None:
 
 
 def test_the_directory_hears_which_node_could_not_be_written_to() -> None:
-    """An `AbortWrite` does not reach it either, and the next attempt would wait for this one until the deadline."""
+    """An `AbortWrite` does not reach it either, and the next attempt would wait for this one until
+    the deadline.
+    """
     s = Script(put_attempts=2, node_attempts=1)
     s.call("x", PUT, timeout_ms=30_000)
     s.open()
@@ -322,7 +346,9 @@ def test_the_directory_hears_which_node_could_not_be_written_to() -> None:
     second = s.body(c.Create)
     assert second.body.avoid == N1
     s.answer(second, a.Joined(G, COPY, 6))
-    s.tell(second.body.promise, a.Awaited(G, "gone", State.EVICTED, 0, Reason.CANCELLED), revision=7)
+    s.tell(
+        second.body.promise, a.Awaited(G, "gone", State.EVICTED, 0, Reason.CANCELLED), revision=7
+    )
     s.pass_ms(100)
     third = s.body(c.Create)  # no attempt was lost over it
     assert third.body.avoid == N1
@@ -363,7 +389,8 @@ def test_a_refusal_of_what_was_asked_twice_leaves_the_outcome_unknown() -> None:
     created(s, create)
     s.take(r.Write)
     s.pass_ms(1_050)
-    s.deny(s.take(r.Write), "StaleCopy", check="not_failed")  # the first one may have been sealed, read and evicted
+    # The first one may have been sealed, read and evicted.
+    s.deny(s.take(r.Write), "StaleCopy", check="not_failed")
     assert (s.failed("x"), s.replies["x"].definite) == ("AttemptsUsed", False)
 
 
@@ -382,7 +409,12 @@ def test_a_promise_that_is_not_heard_is_asked_for() -> None:
     written(s)
     s.pass_ms(300)
     query = s.take(c.Await)
-    assert (query.want, query.group, query.copy, query.token) == ("readable", G, COPY, create.body.promise)
+    assert (query.want, query.group, query.copy, query.token) == (
+        "readable",
+        G,
+        COPY,
+        create.body.promise,
+    )
     s.tell(query.token, a.Awaited(G, "timeout", 1, 5, Reason.NONE), revision=9)
     query = s.take(c.Await)
     s.tell(query.token, a.Awaited(G, "readable", 1, 5, Reason.NONE), revision=10)
@@ -398,7 +430,9 @@ def test_a_cancelled_create_that_had_happened_is_undone() -> None:
 
 
 def test_a_node_that_is_back_hears_that_a_write_is_over_as_soon_as_its_breaker_lets_it() -> None:
-    """Else the next attempt joins the first one, which nobody writes, and waits for it until its deadline."""
+    """Else the next attempt joins the first one, which nobody writes, and waits for it until its
+    deadline.
+    """
     s, create = begun(breaker=BreakerLimits(failures=1, pause_ms=1_000))
     s.step(PeerUnreachable(NODE))
     created(s, create)
@@ -435,7 +469,9 @@ def test_a_cancel_while_writing_undoes_it() -> None:
 
 
 @pytest.mark.parametrize("writes", [True, False])
-def test_a_put_that_loses_its_session_begins_anew_in_the_next_and_the_node_is_told(writes: bool) -> None:
+def test_a_put_that_loses_its_session_begins_anew_in_the_next_and_the_node_is_told(
+    writes: bool,
+) -> None:
     """A directory without a disk ends all sessions when it starts: nobody's put fails for that."""
     s, create = begun()
     if writes:

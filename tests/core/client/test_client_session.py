@@ -1,12 +1,11 @@
 """The client's session: opened, renewed, lost, closed."""
 
-
 from pinfold.core import answers as a
 from pinfold.core import commands as c
 from pinfold.core.client.calls import CloseSessionOp, Do, Done, Failed
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import GroupId, HoldId, HoldKind, SessionId
-from tests.client_world import COPY, Script, hold_of, pinned, put_of
+from tests.support.client_harness import COPY, Script, hold_of, pinned, put_of
 
 G = GroupId(b"g" * 16)
 PUT = put_of("p")
@@ -96,7 +95,9 @@ def test_an_ended_session_fails_what_had_a_number_and_the_rest_goes_on_in_the_ne
 
 
 def test_a_deposed_directory_cannot_end_a_session_that_its_successor_has_opened() -> None:
-    """It answers what needs no commit, and does not know the session: the number is said again, and so is the KeepAlive."""
+    """It answers what needs no commit, and does not know the session: the number is said again, and
+    so is the KeepAlive.
+    """
     s = Script()
     s.call("x", Do(c.Ref(G)))
     s.tell(s.take(c.OpenSession).token, a.SessionOpened(SessionId(7), 9_000), term=2)

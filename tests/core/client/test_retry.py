@@ -1,7 +1,7 @@
 """Chance from a seed, back-off, the token bucket."""
 
-from pinfold.core.chance import below
 from pinfold.core.client import pacing
+from pinfold.core.prng import below
 
 
 def test_a_drawn_number_is_in_its_range_and_reaches_both_ends() -> None:

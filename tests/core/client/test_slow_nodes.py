@@ -3,8 +3,8 @@
 import pytest
 
 from pinfold.core.client import slow_nodes
+from pinfold.core.client.rpc import Turn
 from pinfold.core.client.state import ClientConfig, fresh
-from pinfold.core.client.wire import Turn
 
 
 @pytest.fixture

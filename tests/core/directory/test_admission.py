@@ -5,11 +5,11 @@ import pytest
 from pinfold.core import commands as c
 from pinfold.core import orders
 from pinfold.core.answers import CommandCancelled, Created, Pinned, Refused
-from pinfold.core.directory.admission import WAIT_MS
+from pinfold.core.directory.handlers.admission import WAIT_MS
 from pinfold.core.events import ForTenant
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import State, group_id
-from tests.directory_world import CLIENT, N1, World, id_of, spec_of
+from tests.support.directory_harness import CLIENT, N1, World, id_of, spec_of
 
 PUT = c.Create(spec_of("C"), wait=True)
 
@@ -64,7 +64,9 @@ def test_a_node_that_does_not_free_is_waited_for_only_once(world):
 
 def test_queued_commands_keep_their_tenant(world):
     key = evolve(PUT.spec.key, tenant="other")
-    world.step(ForTenant("other", command(world, 0, evolve(PUT, spec=c.Spec(group_id(key), key, (1,))))))
+    world.step(
+        ForTenant("other", command(world, 0, evolve(PUT, spec=c.Spec(group_id(key), key, (1,)))))
+    )
     world.step(ForTenant("other", command(world, 1, c.Pin(id_of("B")))))
     confirm(world)
     assert answers(world) == [Created, Refused]

@@ -8,11 +8,12 @@ from pinfold.client import calls
 from pinfold.core import commands as c
 from pinfold.core.client.calls import Ask, Do, Done, GetGroup
 from pinfold.core.client.routes import is_news
-from pinfold.core.directory import heat, invariants
-from pinfold.core.directory.turn import Turn
+from pinfold.core.directory import invariants
+from pinfold.core.directory.context import Turn
+from pinfold.core.directory.policy import read_rates
 from pinfold.core.ids import group_id
 from pinfold.core.requests import HaveRead
-from pinfold.job.usefulness import ENGINE, EngineCluster, keys_of
+from pinfold.workloads.hit_rate import ENGINE, EngineCluster, keys_of
 
 NODES = ("n1", "n2", "n3", "n4")
 HOT = range(6)
@@ -35,7 +36,10 @@ def read(cluster, chain, seconds, per_s=10, **options):
     """Returns the reads that each node served."""
     served = Counter()
     for _ in range(seconds * per_s):
-        served.update(cluster.call(ENGINE, GetGroup(group, request="r", **options)).value.route.node for group in ids(chain))
+        served.update(
+            cluster.call(ENGINE, GetGroup(group, request="r", **options)).value.route.node
+            for group in ids(chain)
+        )
         cluster.advance(1_000 // per_s)
     return served
 
@@ -66,7 +70,10 @@ def test_light_load_or_the_setting_leaves_a_chain_alone(settings):
 def test_shared_memory_reads_are_listed_but_cause_no_load():
     cluster = full_cluster()
     for _ in range(20):
-        cluster.tell("node/n1", HaveRead(ENGINE, tuple((cluster.state.copies[group][0].id, 500) for group in ids(HOT))))
+        cluster.tell(
+            "node/n1",
+            HaveRead(ENGINE, tuple((cluster.state.copies[group][0].id, 500) for group in ids(HOT))),
+        )
         cluster.advance(500)
     [chain] = cluster.call(ENGINE, Ask(c.Status("", ""))).value.hottest
     assert (chain.head, chain.groups, chain.nodes) == (ids(HOT)[0], len(HOT), ("n1",))
@@ -74,8 +81,11 @@ def test_shared_memory_reads_are_listed_but_cause_no_load():
 
 
 def test_a_tenant_sees_only_its_own_hot_chains(heated):
-    turns = [Turn(heated.state, heated.config.directory, 0, tenant=tenant) for tenant in ("tenant", "other")]
-    assert [len(heat.hottest(turn)) for turn in turns] == [1, 0]
+    turns = [
+        Turn(heated.state, heated.config.directory, 0, tenant=tenant)
+        for tenant in ("tenant", "other")
+    ]
+    assert [len(read_rates.hottest(turn)) for turn in turns] == [1, 0]
 
 
 def test_replicas_made_in_one_step_have_distinct_revisions(heated):
@@ -88,7 +98,10 @@ def test_replicas_made_in_one_step_have_distinct_revisions(heated):
 def test_replicas_stay_within_the_budget():
     cluster = full_cluster(range(20), balance_mib_per_s=4)
     read(cluster, range(20), 10, 4)
-    assert sum(map(len, cluster.nodes_of(range(20)))) - 20 == sum(node.capacity for node in cluster.state.nodes.values()) // 10
+    assert (
+        sum(map(len, cluster.nodes_of(range(20)))) - 20
+        == sum(node.capacity for node in cluster.state.nodes.values()) // 10
+    )
 
 
 def test_a_full_tenant_spends_a_tenth_of_its_quota_on_replicas():
@@ -112,7 +125,9 @@ def test_only_automatic_replicas_are_dropped_when_cool(restart):
     assert not cluster.state.hot
     assert not cluster.state.heat
     cluster.crash_directory()
-    assert set(read(cluster, HOT, 1)) == {"n1", "n2"}, "a stale route falls back to its other copies"
+    assert set(read(cluster, HOT, 1)) == {"n1", "n2"}, (
+        "a stale route falls back to its other copies"
+    )
 
 
 def test_replicas_stand_in_for_a_lost_owner(heated):
@@ -125,7 +140,10 @@ def test_replicas_stand_in_for_a_lost_owner(heated):
 def test_near_and_shared_memory_readers_keep_their_node(heated):
     assert set(read(heated, HOT, 2, near="n3")) == {"n3"}
     group = ids(HOT)[0]
-    assert all(is_news(heated.members[ENGINE].machine.state, group, copy.id) for copy in heated.state.copies[group])
+    assert all(
+        is_news(heated.members[ENGINE].machine.state, group, copy.id)
+        for copy in heated.state.copies[group]
+    )
 
 
 def test_an_overloaded_node_sheds_whole_unpinned_chains():
@@ -149,13 +167,17 @@ def test_a_put_returns_with_its_copies_readable(copies):
     cluster = full_cluster()
     cluster.serve(range(10, 50), copies=copies)
     assert not cluster.failed_stores
-    assert cluster.state.counters["refused_NoSpace"] <= 2 * 40 * (copies - 1), "space is freed for a batch at once"
+    assert cluster.state.counters["refused_NoSpace"] <= 2 * 40 * (copies - 1), (
+        "space is freed for a batch at once"
+    )
     assert list(map(len, cluster.nodes_of(range(10, 50)))) == [copies] * 40
 
 
 @pytest.mark.parametrize(("copies", "restart"), [(4, False), (4, True), (2, True)])
 def test_the_copies_of_a_put_outlast_automatic_replicas(heated, copies, restart):
-    assert not heated.call(ENGINE, calls.put(keys_of(HOT)[0], [b"x"], copies=copies).op).value.created
+    assert not heated.call(
+        ENGINE, calls.put(keys_of(HOT)[0], [b"x"], copies=copies).op
+    ).value.created
     if restart:
         heated.crash_directory()
         heated.start_directory()
@@ -170,7 +192,9 @@ def test_too_few_nodes_fail_at_once_and_release_the_pin():
     assert (failed.refusal.check, failed.definite) == ("enough_nodes", False)
     cluster.advance(100)
     assert (cluster.usable("a"), cluster.state.pinned) == (1, {})
-    assert isinstance(cluster.call(ENGINE, calls.put(key, [b"x"], copies=2, keep_pin=True).op), Done)
+    assert isinstance(
+        cluster.call(ENGINE, calls.put(key, [b"x"], copies=2, keep_pin=True).op), Done
+    )
     cluster.advance(100)
     assert len(cluster.state.pinned) == 1
     with pytest.raises(ValueError, match="copies must be 1 to 8"):

@@ -1,4 +1,6 @@
-"""Random walks of the directory among honest nodes: every step is checked, and everything comes to rest at the end (LIVE-1)."""
+"""Random walks of the directory among honest nodes: every step is checked, and everything comes to
+rest at the end (LIVE-1).
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,7 @@ from typing import Any
 import pytest
 from attrs import fields
 
-from tests.directory_walk import Walk
+from tests.support.directory_walk import Walk
 
 ROOT = Path(__file__).resolve().parents[3]
 
@@ -23,7 +25,13 @@ WORLDS: dict[str, dict[str, Any]] = {
     "remote": {"remote": 0.6, "stores": 20, "spill": True},
     "restored": {"restores": True},
     "quotas": {"quotas": (("t", 7),), "high": 900},
-    "hasty": {"grace_ms": 0, "housekeeping_items": 1, "drain_moves_max": 1, "eviction": "cost", "placement": "round_robin"},
+    "hasty": {
+        "grace_ms": 0,
+        "housekeeping_items": 1,
+        "drain_moves_max": 1,
+        "eviction": "cost",
+        "placement": "round_robin",
+    },
 }
 
 
@@ -44,8 +52,11 @@ def test_a_long_walk_breaks_nothing_and_comes_to_rest(seed: int) -> None:
 
 
 @pytest.mark.parametrize("backed_up", [True, False], ids=["backed up", "from nodes"])
-@pytest.mark.parametrize("seed", [*range(6), 16, 41, 55, 128])  # the last four have each found a hole
-def test_what_could_be_read_before_the_metadata_were_lost_can_be_read_afterwards(seed: int, backed_up: bool) -> None:
+# The last four have each found a hole.
+@pytest.mark.parametrize("seed", [*range(6), 16, 41, 55, 128])
+def test_what_could_be_read_before_the_metadata_were_lost_can_be_read_afterwards(
+    seed: int, backed_up: bool
+) -> None:
     walk = Walk(seed, high=1_000, low=1_000)
     walk.run(100)
     if backed_up:
@@ -54,18 +65,32 @@ def test_what_could_be_read_before_the_metadata_were_lost_can_be_read_afterwards
     before = walk.readable()
     walk.restore()
     walk.settle()
-    assert {group: manifest for group, manifest in before.items() if walk.readable().get(group) != manifest} == {}
+    assert {
+        group: manifest
+        for group, manifest in before.items()
+        if walk.readable().get(group) != manifest
+    } == {}
 
 
 def test_a_walk_does_what_it_is_for() -> None:
-    """Moves commit and abort, groups are lost, nodes return, sessions end: a walk that does none of it would prove nothing."""
+    """Moves commit and abort, groups are lost, nodes return, sessions end: a walk that does none of
+    it would prove nothing.
+    """
     done: dict[str, int] = {}
     for seed in range(4):
         walk = Walk(seed, restarts=False)
         walk.run(800)
         for name, count in walk.world.state.counters.items():
             done[name] = done.get(name, 0) + count
-    wanted = ("moves_committed", "moves_aborted", "authorities_lost", "holds_lost", "returns", "lapses", "sessions_ended")
+    wanted = (
+        "moves_committed",
+        "moves_aborted",
+        "authorities_lost",
+        "holds_lost",
+        "returns",
+        "lapses",
+        "sessions_ended",
+    )
     assert {name: done.get(name, 0) for name in wanted if not done.get(name)} == {}
 
 
@@ -101,9 +126,17 @@ def test_a_copied_state_is_equal_and_shares_no_table() -> None:
     state = walk.world.state
     twin = state.copy()
     assert twin == state
-    tables = [(name, getattr(state, name), getattr(twin, name)) for name in (one.name for one in fields(type(state)))]
+    tables = [
+        (name, getattr(state, name), getattr(twin, name))
+        for name in (one.name for one in fields(type(state)))
+    ]
     outer = [name for name, table, other in tables if type(table) is dict and table is not other]
     assert outer == [name for name, table, _ in tables if type(table) is dict]
-    inner = [(table[key], other[key]) for _, table, other in tables if type(table) is dict for key in table]
+    inner = [
+        (table[key], other[key])
+        for _, table, other in tables
+        if type(table) is dict
+        for key in table
+    ]
     assert not [here for here, there in inner if type(here) is dict and here is there]
     assert any(type(here) is dict for here, _ in inner)

@@ -1,4 +1,6 @@
-"""Drain: a node is emptied, a bounded number of moves at once; what is held goes too, and late (rules 2 and 14)."""
+"""Drain: a node is emptied, a bounded number of moves at once; what is held goes too, and late
+(rules 2 and 14).
+"""
 
 from __future__ import annotations
 
@@ -8,8 +10,8 @@ from pinfold.core import commands as c
 from pinfold.core import orders
 from pinfold.core.answers import Awaited, DrainAccepted, Refused, Told
 from pinfold.core.ids import NodeName, Role, State
-from pinfold.loops.figures import DirectoryFigures
-from tests.directory_world import CLIENT, N1, N2, N3, World, id_of
+from pinfold.loops.stats import DirectoryFigures
+from tests.support.directory_harness import CLIENT, N1, N2, N3, World, id_of
 
 
 @pytest.fixture
@@ -35,7 +37,11 @@ def test_drain_moves_everything_away_also_what_is_pinned(world: World) -> None:
     world.do(c.Unpin(hold))
     world.tick()
     world.freed(copies[0])
-    told = [r.message.answer for r in world.ready.reply if isinstance(r.message, Told) and r.message.token == "w"]
+    told = [
+        r.message.answer
+        for r in world.ready.reply
+        if isinstance(r.message, Told) and r.message.token == "w"
+    ]
     assert [answer.outcome for answer in told if isinstance(answer, Awaited)] == ["drained"]
 
 
@@ -45,9 +51,13 @@ def test_drain_has_a_bounded_number_of_moves_at_once() -> None:
         world.put(name)
     world.do(c.Drain(N1))
     world.tick()
-    assert sum(1 for group in world.state.groups.values() if group.state is State.MIGRATING_OUT) == 2
+    assert (
+        sum(1 for group in world.state.groups.values() if group.state is State.MIGRATING_OUT) == 2
+    )
     world.advance(600)
-    assert sum(1 for group in world.state.groups.values() if group.state is State.MIGRATING_OUT) == 2
+    assert (
+        sum(1 for group in world.state.groups.values() if group.state is State.MIGRATING_OUT) == 2
+    )
 
 
 def test_drain_without_another_place_evicts_what_nothing_holds_and_waits_for_the_rest() -> None:

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pinfold.core.directory.policies import (
+from pinfold.core.directory.policy.policies import (
     POLICIES,
     Candidate,
     Policy,
@@ -28,12 +28,16 @@ def candidate(number: int, **fields: int) -> Candidate:
     return Candidate(**{"group": gid(number), "size": 1, "last_touch": number, **fields})  # type: ignore[arg-type]
 
 
-def order(policy: str, candidates: list[Candidate], now_ms: int = 0, weights: Weights | None = None) -> list[int]:
+def order(
+    policy: str, candidates: list[Candidate], now_ms: int = 0, weights: Weights | None = None
+) -> list[int]:
     picked = pick_victims(candidates, 1_000_000, POLICIES[policy], weights or Weights(), now_ms)
     return [int.from_bytes(group, "big") for group in picked]
 
 
-def by_brute_force(candidates: list[Candidate], need: int, policy: Policy, weights: Weights, now_ms: int) -> list[GroupId]:
+def by_brute_force(
+    candidates: list[Candidate], need: int, policy: Policy, weights: Weights, now_ms: int
+) -> list[GroupId]:
     """The definition: score everybody again before each choice."""
     left = {c.group: c for c in candidates}
     children = {c.group: c.children for c in candidates}
@@ -55,7 +59,9 @@ small = st.integers(0, 4)
 
 @st.composite
 def forests(draw: st.DrawFn) -> list[Candidate]:
-    """Trees of candidates with scores close enough to tie; some have children that are no candidates (held ones)."""
+    """Trees of candidates with scores close enough to tie; some have children that are no
+    candidates (held ones).
+    """
     count = draw(st.integers(0, 14))
     made: list[Candidate] = []
     for number in range(count):
@@ -88,10 +94,14 @@ weights = st.builds(Weights, small, small, small, small, small, small)
 
 
 @given(forests(), st.integers(-1, 30), st.sampled_from(sorted(POLICIES)), weights, small)
-def test_victims_are_those_of_the_definition(forest: list[Candidate], need: int, name: str, weight: Weights, now_ms: int) -> None:
+def test_victims_are_those_of_the_definition(
+    forest: list[Candidate], need: int, name: str, weight: Weights, now_ms: int
+) -> None:
     policy = POLICIES[name]
     before = [repr(c) for c in forest]
-    assert pick_victims(forest, need, policy, weight, now_ms) == by_brute_force(forest, need, policy, weight, now_ms)
+    assert pick_victims(forest, need, policy, weight, now_ms) == by_brute_force(
+        forest, need, policy, weight, now_ms
+    )
     assert [repr(c) for c in forest] == before, "candidates are only looked at"
 
 
@@ -105,16 +115,25 @@ def test_the_order_of_the_candidates_does_not_matter(
 
 
 def test_lru_takes_the_longest_untouched() -> None:
-    assert order("lru", [candidate(1, last_touch=30), candidate(2, last_touch=10), candidate(3, last_touch=20)]) == [2, 3, 1]
+    assert order(
+        "lru",
+        [candidate(1, last_touch=30), candidate(2, last_touch=10), candidate(3, last_touch=20)],
+    ) == [2, 3, 1]
 
 
 def test_lfu_takes_the_least_used_and_among_equals_the_longest_untouched() -> None:
-    group = [candidate(1, accesses=2), candidate(2, accesses=1, last_touch=9), candidate(3, accesses=1, last_touch=8)]
+    group = [
+        candidate(1, accesses=2),
+        candidate(2, accesses=1, last_touch=9),
+        candidate(3, accesses=1, last_touch=8),
+    ]
     assert order("lfu", group) == [3, 2, 1]
 
 
 def test_fifo_takes_the_first_created_however_often_it_was_touched() -> None:
-    assert order("fifo", [candidate(1, created=7, last_touch=1), candidate(2, created=3, last_touch=99)]) == [2, 1]
+    assert order(
+        "fifo", [candidate(1, created=7, last_touch=1), candidate(2, created=3, last_touch=99)]
+    ) == [2, 1]
 
 
 def test_ttl_takes_the_expired_first_and_then_the_longest_untouched() -> None:
@@ -138,17 +157,28 @@ def test_ttl_takes_the_expired_first_and_then_the_longest_untouched() -> None:
         ("last_access_ms", False),  # more is warmer
     ],
 )
-def test_each_part_of_the_cost_score_pulls_its_way_and_its_weight_can_silence_it(part: str, more_goes_first: bool) -> None:
+def test_each_part_of_the_cost_score_pulls_its_way_and_its_weight_can_silence_it(
+    part: str, more_goes_first: bool
+) -> None:
     less, more = candidate(1, **{part: 1}), candidate(2, **{part: 2})
     less.last_touch = more.last_touch = 0
     assert order("cost", [less, more], now_ms=10) == ([2, 1] if more_goes_first else [1, 2])
     silent = Weights(**{"coldness" if part == "last_access_ms" else part: 0})
-    assert order("cost", [less, more], now_ms=10, weights=silent) == [1, 2], "a tie goes by group id"
+    assert order("cost", [less, more], now_ms=10, weights=silent) == [1, 2], (
+        "a tie goes by group id"
+    )
 
 
 def test_the_score_is_the_sum_of_the_design_and_a_clock_set_back_is_not_heat() -> None:
     one = Candidate(gid(1), 2, 0, 40, recompute_cost=3, priority=5, migration_cost=7, locality=11)
-    weight = Weights(size=1, coldness=10, migration_cost=100, recompute_cost=1_000, priority=10_000, locality=100_000)
+    weight = Weights(
+        size=1,
+        coldness=10,
+        migration_cost=100,
+        recompute_cost=1_000,
+        priority=10_000,
+        locality=100_000,
+    )
     assert eviction_score(one, 50, weight) == 2 + 100 + 700 - 3_000 - 50_000 - 1_100_000
     assert eviction_score(one, 39, weight) == eviction_score(one, 40, weight)
 
@@ -211,8 +241,16 @@ def test_what_has_to_go_at_each_fill(used: int, needed: int, expected: int) -> N
     assert to_free(used, 100, needed, Watermarks(high=900, low=700)) == expected
 
 
-@given(st.integers(0, 500), st.integers(0, 500), st.integers(0, 600), st.integers(0, 1000), st.integers(0, 1000))
-def test_freeing_what_is_said_is_enough_and_no_slot_too_many(used: int, capacity: int, needed: int, one: int, other: int) -> None:
+@given(
+    st.integers(0, 500),
+    st.integers(0, 500),
+    st.integers(0, 600),
+    st.integers(0, 1000),
+    st.integers(0, 1000),
+)
+def test_freeing_what_is_said_is_enough_and_no_slot_too_many(
+    used: int, capacity: int, needed: int, one: int, other: int
+) -> None:
     used = min(used, capacity)
     marks = Watermarks(high=max(one, other), low=min(one, other))
     free = to_free(used, capacity, needed, marks)

@@ -1,11 +1,13 @@
 """Groups that are too large for some nodes, or for all."""
 
 from pinfold.core import commands as c
-from tests.directory_world import N1, N2, World, spec_of
+from tests.support.directory_harness import N1, N2, World, spec_of
 
 
 def test_a_group_that_no_node_takes_is_too_large_at_create_not_at_its_first_write() -> None:
-    """A node that can't hold the group in one tier refuses the reserve; the writer would learn of it by a strange refusal."""
+    """A node that can't hold the group in one tier refuses the reserve; the writer would learn of
+    it by a strange refusal.
+    """
     world = World(N1, capacity=64)
     world.register(N1, "b2", capacity=64, group_slots=4)
     world.inventory(N1)

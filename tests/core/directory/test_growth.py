@@ -1,4 +1,6 @@
-"""No step looks at everything: the same lines run among few groups and among many, and large things end in bites."""
+"""No step looks at everything: the same lines run among few groups and among many, and large things
+end in bites.
+"""
 
 from __future__ import annotations
 
@@ -10,22 +12,27 @@ import pytest
 
 from pinfold.core import commands as c
 from pinfold.core.answers import Refused
-from pinfold.core.directory import ranking
-from pinfold.core.directory.policies import POLICIES
+from pinfold.core.directory.policy import ranking
+from pinfold.core.directory.policy.policies import POLICIES
 from pinfold.core.events import Tick
 from pinfold.core.ids import Peer
 from pinfold.core.reports import Heartbeat, Inventory, Register, Report, Sealed
-from tests.directory_world import CLIENT, MANIFEST, N1, N2, World, entry, id_of, spec_of
+from tests.support.directory_harness import CLIENT, MANIFEST, N1, N2, World, entry, id_of, spec_of
 
 NAMES = "ABCDE"
 FEW, MANY = 60, 240
 
 
 class Full(World):
-    """n1 has `count` groups, each pinned if `held`. A step is taken as in production: without the checks around it."""
+    """n1 has `count` groups, each pinned if `held`.
+
+    A step is taken as in production: without the checks around it.
+    """
 
     def __init__(self, count: int, *, held: bool = False, **config: Any) -> None:
-        super().__init__(N1, N2, capacity=count, housekeeping_items=2, list_look_max=8, checks=False, **config)
+        super().__init__(
+            N1, N2, capacity=count, housekeeping_items=2, list_look_max=8, checks=False, **config
+        )
         for number in range(count):
             self.bare(self.next(c.Create(spec_of(f"g{number}"), N1)))
             (copy,) = self.state.copies[id_of(f"g{number}")]
@@ -38,7 +45,9 @@ class Full(World):
 
     def next(self, body: c.Body) -> c.Command:
         self.sequences[self.session] += 1
-        return c.Command(CLIENT, self.session, self.sequences[self.session], self.sequences[self.session], body)
+        return c.Command(
+            CLIENT, self.session, self.sequences[self.session], self.sequences[self.session], body
+        )
 
 
 def lines(run: Callable[[], object]) -> int:
@@ -69,8 +78,14 @@ STEPS: dict[str, tuple[bool, Callable[[Full], Any]]] = {
     "a page of a node": (False, lambda w: c.ListGroups(CLIENT, "", limit=3, node=N1)),
     "a page of nobody": (False, lambda w: c.ListGroups(CLIENT, "", limit=3, tenant="nobody")),
     "the end of a session with many holds": (True, lambda w: c.CloseSession(CLIENT, "", w.session)),
-    "the end of a node with many copies": (False, lambda w: Heartbeat(N1, w.incarnation(N1), 1, 0, last=True)),
-    "an empty inventory": (False, lambda w: Inventory(N1, w.incarnation(N1), 1, 10**6, 99, 0, 1, ())),
+    "the end of a node with many copies": (
+        False,
+        lambda w: Heartbeat(N1, w.incarnation(N1), 1, 0, last=True),
+    ),
+    "an empty inventory": (
+        False,
+        lambda w: Inventory(N1, w.incarnation(N1), 1, 10**6, 99, 0, 1, ()),
+    ),
     "a drain": (False, lambda w: w.next(c.Drain(N1))),
     "a Tick at rest": (True, lambda w: Tick()),
 }
@@ -100,11 +115,14 @@ def test_relief_of_a_full_node_takes_equal_bites_whatever_its_size(policy: str) 
     assert spent[1] <= 1.2 * spent[0], spent
 
 
-# ---- in bites ------------------------------------------------------------------------------------------------
+# ---- in bites
 
 
 def test_a_large_inventory_is_compared_in_bites_and_the_node_is_ready_after_the_last() -> None:
-    """Nobody waits for a node with many copies. What happens to a copy meanwhile is not undone by the older inventory."""
+    """Nobody waits for a node with many copies.
+
+    What happens to a copy meanwhile is not undone by the older inventory.
+    """
     world = World(N1, N2, housekeeping_items=2)
     names = "ABCDEFGH"
     copies = {name: world.put(name, N1) for name in names}
@@ -116,7 +134,13 @@ def test_a_large_inventory_is_compared_in_bites_and_the_node_is_ready_after_the_
     world.inventory(N1, there, number=0)
     back = []
     while world.state.comparing:
-        back.append(sum(not world.copy(copy).absent for copy in copies.values() if world.role(copy) is not None))
+        back.append(
+            sum(
+                not world.copy(copy).absent
+                for copy in copies.values()
+                if world.role(copy) is not None
+            )
+        )
         assert not world.state.links[N1].ready
         assert world.ready.alarm == world.now
         if len(back) == 2:

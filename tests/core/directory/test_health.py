@@ -3,14 +3,16 @@
 import pytest
 
 from pinfold.core import commands as c
-from pinfold.core.directory.ledger import steward_of
+from pinfold.core.directory.records.ledger import steward_of
 from pinfold.core.reports import Heartbeat, Part, Symptom
-from tests.directory_world import N1, N2, STORE, World, spec_of
+from tests.support.directory_harness import N1, N2, STORE, World, spec_of
 
 
 def report(world, node, part, subject=""):
     number, symptoms = world.state.numbers.get(node, 0), (Symptom(part, subject, ""),)
-    world.step(Heartbeat(node, world.incarnation(node), world.state.meta.term, number, symptoms=symptoms))
+    world.step(
+        Heartbeat(node, world.incarnation(node), world.state.meta.term, number, symptoms=symptoms)
+    )
 
 
 @pytest.mark.parametrize("part", [Part.INBOUND, Part.LATENCY, Part.DISK])
@@ -22,7 +24,9 @@ def test_sick_node_is_avoided_unless_all_are_sick(part):
     assert world.do(c.Create(spec_of("B"), N1)).node == N1
 
 
-@pytest.mark.parametrize(("part", "chosen"), [(Part.LATENCY, N1), (Part.DISK, N1), (Part.INBOUND, "n3")])
+@pytest.mark.parametrize(
+    ("part", "chosen"), [(Part.LATENCY, N1), (Part.DISK, N1), (Part.INBOUND, "n3")]
+)
 def test_busy_majority_is_used_and_an_unreachable_one_is_not(part, chosen):
     world = World(N1, N2, "n3")
     report(world, N1, part)

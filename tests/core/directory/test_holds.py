@@ -7,13 +7,13 @@ from typing import Any
 import pytest
 from attrs import evolve
 
-from pinfold.chaos.faults.planting import Planting
-from pinfold.chaos.simulator import simulate
 from pinfold.core import commands as c
 from pinfold.core.answers import EvictAccepted, PrefixPinned, Refused, Released, RequestReleased
-from pinfold.core.directory import pinning
+from pinfold.core.directory.handlers import pinning
 from pinfold.core.ids import NO_COPY, HoldId, HoldKind, Reason, Role, State
-from tests.directory_world import CLIENT, N1, N2, World, id_of
+from pinfold.verify.mutants.patching import Planting
+from pinfold.verify.simulator import simulate
+from tests.support.directory_harness import CLIENT, N1, N2, World, id_of
 
 
 @pytest.fixture
@@ -21,7 +21,7 @@ def world() -> World:
     return World()
 
 
-# ---- ends ----------------------------------------------------------------------------------------------------
+# ---- ends
 
 
 def test_a_second_release_is_already_done_and_one_that_never_was_is_unknown(world: World) -> None:
@@ -30,12 +30,18 @@ def test_a_second_release_is_already_done_and_one_that_never_was_is_unknown(worl
     assert isinstance(world.do(c.Unpin(hold)), Released)
     assert world.refused(c.Unpin(hold), "AlreadyDone").holder == str(hold)
     next_number = world.sequences[world.session] + 1
-    for never in (HoldId(world.session, next_number, 0), HoldId(world.session, next_number + 5, 0), HoldId(777, 1, 0)):
+    for never in (
+        HoldId(world.session, next_number, 0),
+        HoldId(world.session, next_number + 5, 0),
+        HoldId(777, 1, 0),
+    ):
         world.refused(c.Unpin(never), "UnknownHold")
     assert world.state.pinned == {}
 
 
-def test_already_done_is_known_without_memory_of_ended_holds_also_after_a_restart(world: World) -> None:
+def test_already_done_is_known_without_memory_of_ended_holds_also_after_a_restart(
+    world: World,
+) -> None:
     world.put("A")
     hold = world.pin("A")
     world.do(c.Unpin(hold))
@@ -70,7 +76,9 @@ def test_the_simulator_notices_a_pin_on_another_copy_than_was_asked_for() -> Non
     planting = Planting()
     planting.function(right, pin)
     try:
-        noticed = any(simulate(seed, steps=100, profile="network").invariant == "HOLD-1" for seed in range(20))
+        noticed = any(
+            simulate(seed, steps=100, profile="network").invariant == "HOLD-1" for seed in range(20)
+        )
     finally:
         planting.undo()
     assert noticed
@@ -99,7 +107,7 @@ def test_release_request_ends_all_holds_of_one_request_and_no_others(world: Worl
     assert again.released == 0
 
 
-# ---- what a hold keeps ---------------------------------------------------------------------------------------
+# ---- what a hold keeps
 
 
 def test_a_pinned_group_is_not_evicted_and_the_refusal_names_the_holder(world: World) -> None:
@@ -111,8 +119,12 @@ def test_a_pinned_group_is_not_evicted_and_the_refusal_names_the_holder(world: W
 
 
 @pytest.mark.parametrize("kind", ["Pinned", "Referenced"])
-def test_an_eviction_in_a_batch_meets_the_checks_that_it_meets_alone(world: World, kind: str) -> None:
-    """A batch is no way round a hold: the held group is refused as alone, its copy stays, and the others go."""
+def test_an_eviction_in_a_batch_meets_the_checks_that_it_meets_alone(
+    world: World, kind: str
+) -> None:
+    """A batch is no way round a hold: the held group is refused as alone, its copy stays, and the
+    others go.
+    """
     held, free = world.put("A"), world.put("B")
     world.pin("A") if kind == "Pinned" else world.ref("A")
     alone = world.refused(c.Evict(id_of("A")), kind)
@@ -124,7 +136,9 @@ def test_an_eviction_in_a_batch_meets_the_checks_that_it_meets_alone(world: Worl
 
 
 def test_a_refusal_names_a_holder_that_came_in_the_same_step(world: World) -> None:
-    """Who stands in the way was looked up by the first refusal of a batch: a hold that is taken after that is found too."""
+    """Who stands in the way was looked up by the first refusal of a batch: a hold that is taken
+    after that is found too.
+    """
     world.put("A")
     there = world.put("B")
     world.pin("A")
@@ -161,7 +175,12 @@ def test_a_waiting_evict_refuses_new_holds_and_goes_with_the_last_old_one(world:
     answer = world.do(c.Evict(id_of("A"), wait=True))
     assert isinstance(answer, EvictAccepted)
     assert answer.waiting
-    for body in (c.Pin(id_of("A")), c.Ref(id_of("A")), c.Create(world.group("A").spec), c.Move(id_of("A"), N2)):
+    for body in (
+        c.Pin(id_of("A")),
+        c.Ref(id_of("A")),
+        c.Create(world.group("A").spec),
+        c.Move(id_of("A"), N2),
+    ):
         assert world.refused(body, "Leaving").check == "not_leaving"
     assert world.do(c.PinPrefix((id_of("A"),))).holds == ()
     world.do(c.Unpin(pin))
@@ -173,7 +192,9 @@ def test_a_waiting_evict_refuses_new_holds_and_goes_with_the_last_old_one(world:
     assert world.role(copy) is Role.FREEING
 
 
-def test_a_waiting_evict_is_not_forgotten_when_somebody_writes_the_group_anew_while_its_owner_is_away(world: World) -> None:
+def test_a_waiting_evict_is_not_forgotten_when_somebody_writes_the_group_anew_while_its_owner_is_away(
+    world: World,
+) -> None:
     world.put("A")
     world.ref("A")
     world.do(c.Evict(id_of("A"), wait=True))
@@ -193,7 +214,9 @@ def test_a_waiting_evict_survives_a_restart(world: World) -> None:
 
 
 @pytest.mark.parametrize("ending", ["commit", "abort", "promotion"])
-def test_a_waiting_evict_is_not_forgotten_when_a_move_of_the_group_ends(world: World, ending: str) -> None:
+def test_a_waiting_evict_is_not_forgotten_when_a_move_of_the_group_ends(
+    world: World, ending: str
+) -> None:
     """An accepted request must not vanish with another decision about the same group."""
     world = World(N1, N2, "n3")  # type: ignore[arg-type]
     world.put("A")
@@ -215,7 +238,7 @@ def test_a_waiting_evict_is_not_forgotten_when_a_move_of_the_group_ends(world: W
     assert world.is_in("A", State.EVICTING)
 
 
-# ---- loss ----------------------------------------------------------------------------------------------------
+# ---- loss
 
 
 def test_a_hold_that_was_lost_says_so_once(world: World) -> None:
@@ -268,7 +291,7 @@ def test_refs_end_as_lost_with_the_last_copy(world: World) -> None:
     world.refused(c.Unref(ref), "HoldLost")
 
 
-# ---- prefixes ------------------------------------------------------------------------------------------------
+# ---- prefixes
 
 
 def test_pin_prefix_pins_the_longest_readable_run_from_the_front(world: World) -> None:

@@ -1,4 +1,6 @@
-"""Each invariant of the directory can fail: a state that breaks it is told by its id, and nothing else breaks with it."""
+"""Each invariant of the directory can fail: a state that breaks it is told by its id, and nothing
+else breaks with it.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +18,20 @@ from pinfold.core.directory.invariants import check_all, check_group, check_prog
 from pinfold.core.directory.state import Hold, Lease
 from pinfold.core.errors import InvariantViolation, Refusal
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import NO_COPY, CopyId, GroupId, HoldId, HoldKind, NodeName, Role, SessionId, State, Tier
+from pinfold.core.ids import (
+    NO_COPY,
+    CopyId,
+    GroupId,
+    HoldId,
+    HoldKind,
+    NodeName,
+    Role,
+    SessionId,
+    State,
+    Tier,
+)
 from pinfold.core.invariants import INVARIANTS
-from tests.directory_world import N1, N2, N3, World, id_of
+from tests.support.directory_harness import N1, N2, N3, World, id_of
 
 A = id_of("A")
 TESTS = Path(__file__).parents[2]
@@ -48,7 +61,14 @@ def copy(world: World, at: int, **fields: Any) -> None:
 
 def hold(world: World, **fields: Any) -> None:
     """Another hold record, of which no count knows."""
-    values = {"id": HoldId(world.session, 99, 0), "kind": HoldKind.REF, "group": A, "copy": NO_COPY, "request": "", **fields}
+    values = {
+        "id": HoldId(world.session, 99, 0),
+        "kind": HoldKind.REF,
+        "group": A,
+        "copy": NO_COPY,
+        "request": "",
+        **fields,
+    }
     made = Hold(**values)
     world.state.holds[made.id] = made
 
@@ -74,7 +94,9 @@ def too_many(world: World) -> None:
 
 def asks_again(world: World) -> None:
     key = next(iter(world.state.answers))
-    world.state.answers[key] = evolve(world.state.answers[key], answer=Refused(Refusal("Overloaded"), 1))
+    world.state.answers[key] = evolve(
+        world.state.answers[key], answer=Refused(Refusal("Overloaded"), 1)
+    )
 
 
 def of_the_future(world: World) -> None:
@@ -93,12 +115,24 @@ BROKEN: dict[str, tuple[str, str, Callable[[World], object]]] = {
     "a store owns it": ("COPY-2", "authoritative copy is at", lambda w: copy(w, 0, store=True)),
     "a move without a target": ("MOVE-1", "does not fit", lambda w: copy(w, 2, role=Role.REPLICA)),
     "a target that is not listed": ("MOVE-1", "target", lambda w: group(w, target=CopyId(0, 1, 0))),
-    "a source that is not the authority": ("MOVE-1", "source", lambda w: group(w, source=w.state.copies[A][1].id)),
-    "a target at rest": ("MOVE-1", "does not fit", lambda w: group(w, state=State.LOCAL, source=NO_COPY)),
+    "a source that is not the authority": (
+        "MOVE-1",
+        "source",
+        lambda w: group(w, source=w.state.copies[A][1].id),
+    ),
+    "a target at rest": (
+        "MOVE-1",
+        "does not fit",
+        lambda w: group(w, state=State.LOCAL, source=NO_COPY),
+    ),
     "readable without a manifest": ("COPY-1", "not sealed", lambda w: group(w, manifest=b"")),
     "a copy twice": ("COPY-3", "twice", twice),
     "a copy of the future": ("COPY-3", "newer", of_the_future),
-    "freeing under a pin": ("USE-1", "FREEING under a pin", lambda w: pinned_replica(w, role=Role.FREEING)),
+    "freeing under a pin": (
+        "USE-1",
+        "FREEING under a pin",
+        lambda w: pinned_replica(w, role=Role.FREEING),
+    ),
     "incoming and absent": ("MOVE-2", "absent", lambda w: copy(w, 2, absent=True)),
     "an epoch of the future": ("EPOCH-1", "epoch", lambda w: group(w, epoch=10**6)),
     "no version": ("EPOCH-1", "epoch", lambda w: group(w, version=0)),
@@ -106,22 +140,62 @@ BROKEN: dict[str, tuple[str, str, Callable[[World], object]]] = {
     "space above capacity": ("CAP-1", "slots used of", no_room),
     "a hold without a session": ("HOLD-2", "no session", lambda w: hold(w, id=HoldId(777, 1, 0))),
     "a hold on no group": ("HOLD-1", "unknown group", lambda w: hold(w, group=GroupId(b"x" * 16))),
-    "a hold on no copy": ("HOLD-1", "unknown copy", lambda w: hold(w, kind=HoldKind.PIN, copy=CopyId(0, 1, 0))),
+    "a hold on no copy": (
+        "HOLD-1",
+        "unknown copy",
+        lambda w: hold(w, kind=HoldKind.PIN, copy=CopyId(0, 1, 0)),
+    ),
     "a hold that is not counted": ("HOLD-1", "counts differ", hold),
     "a count without a hold": ("HOLD-1", "counts differ", unreferred),
-    "progress without a session": ("ONCE-1", "has ended", lambda w: w.state.progress.update({SessionId(777): (0, 1)})),
+    "progress without a session": (
+        "ONCE-1",
+        "has ended",
+        lambda w: w.state.progress.update({SessionId(777): (0, 1)}),
+    ),
     "an answer is missing": ("ONCE-1", "lacks an answer", lambda w: w.state.answers.clear()),
     "an answer too many": ("ONCE-1", "outside", too_many),
     "an answer that asks for its number again": ("ONCE-1", "would retry forever", asks_again),
     "an index that forgot": ("DUR-1", "unsettled", lambda w: w.state.unsettled.clear()),
-    "a route to what is not at rest": ("DUR-1", "routes", lambda w: w.state.routes.update({A: None})),
-    "an index that kept": ("DUR-1", "by_block", lambda w: w.state.by_block.setdefault("x", {}).update({A: None})),
-    "an order about nothing": ("DUR-1", "ordered", lambda w: w.state.ordered.update({CopyId(0, 1, 9): 3})),
-    "a tier of nothing": ("DUR-1", "hints", lambda w: w.state.hints.update({CopyId(0, 1, 9): Tier.SSD})),
-    "a use of nothing": ("DUR-1", "access", lambda w: w.state.access.update({GroupId(b"x" * 16): w.state.access[A]})),
-    "a lease of nobody": ("DUR-1", "unknown node", lambda w: w.state.node_leases.update({NodeName("n9"): Lease(9)})),
-    "a lease that is not counted": ("DUR-1", "differ from the records", lambda w: w.state.session_due.clear()),
-    "a lease counted otherwise than fixed": ("DUR-1", "lease expiry 9", lambda w: w.state.node_leases.update({N1: Lease(9)})),
+    "a route to what is not at rest": (
+        "DUR-1",
+        "routes",
+        lambda w: w.state.routes.update({A: None}),
+    ),
+    "an index that kept": (
+        "DUR-1",
+        "by_block",
+        lambda w: w.state.by_block.setdefault("x", {}).update({A: None}),
+    ),
+    "an order about nothing": (
+        "DUR-1",
+        "ordered",
+        lambda w: w.state.ordered.update({CopyId(0, 1, 9): 3}),
+    ),
+    "a tier of nothing": (
+        "DUR-1",
+        "hints",
+        lambda w: w.state.hints.update({CopyId(0, 1, 9): Tier.SSD}),
+    ),
+    "a use of nothing": (
+        "DUR-1",
+        "access",
+        lambda w: w.state.access.update({GroupId(b"x" * 16): w.state.access[A]}),
+    ),
+    "a lease of nobody": (
+        "DUR-1",
+        "unknown node",
+        lambda w: w.state.node_leases.update({NodeName("n9"): Lease(9)}),
+    ),
+    "a lease that is not counted": (
+        "DUR-1",
+        "differ from the records",
+        lambda w: w.state.session_due.clear(),
+    ),
+    "a lease counted otherwise than fixed": (
+        "DUR-1",
+        "lease expiry 9",
+        lambda w: w.state.node_leases.update({N1: Lease(9)}),
+    ),
     "a due that nobody looks at": ("DUR-1", "timed", lambda w: w.state.timed.clear()),
 }
 
@@ -159,13 +233,19 @@ def test_what_is_going_has_nothing_in_the_making_and_evicted_has_nothing() -> No
 BACKWARDS: dict[str, tuple[str, Callable[[World], object]]] = {
     "term": ("EPOCH-1", lambda w: setattr(w.state, "meta", evolve(w.state.meta, term=0))),
     "clock": ("EPOCH-1", lambda w: setattr(w.state, "meta", evolve(w.state.meta, clock_ms=0))),
-    "incarnation": ("EPOCH-1", lambda w: w.state.nodes.update({N1: evolve(w.state.nodes[N1], incarnation=1)})),
+    "incarnation": (
+        "EPOCH-1",
+        lambda w: w.state.nodes.update({N1: evolve(w.state.nodes[N1], incarnation=1)}),
+    ),
     "a node is forgotten": ("EPOCH-1", lambda w: w.state.nodes.pop(N1)),
     "epoch": ("EPOCH-1", lambda w: group(w, epoch=1)),
     "version": ("EPOCH-1", lambda w: group(w, version=1)),
     "state within an epoch": ("OWN-1", lambda w: group(w, state=State.LOCAL)),
     "owner within an epoch": ("OWN-1", lambda w: copy(w, 0, id=CopyId(0, 10**6, 0))),
-    "a copy comes back": ("COPY-3", lambda w: w.state.group_of.update({CopyId(0, 1, 0): A}) or came_back(w)),
+    "a copy comes back": (
+        "COPY-3",
+        lambda w: w.state.group_of.update({CopyId(0, 1, 0): A}) or came_back(w),
+    ),
 }
 
 
@@ -197,9 +277,14 @@ def test_freeing_never_counts_again_between_two_states() -> None:
 
 
 def test_every_check_of_the_directory_is_broken_by_a_case_here() -> None:
-    """Functions by the ids that they raise; OWN-1's local check can only fail with COPY-2, which is asked first."""
+    """Functions by the ids that they raise; OWN-1's local check can only fail with COPY-2, which is
+    asked first.
+    """
     raised = {case[0] for case in (*BROKEN.values(), *BACKWARDS.values())}
-    ours = {name: [f for f in listed.checks if f.__module__ == invariants.__name__] for name, listed in INVARIANTS.items()}
+    ours = {
+        name: [f for f in listed.checks if f.__module__ == invariants.__name__]
+        for name, listed in INVARIANTS.items()
+    }
     assert {name for name, checks in ours.items() if checks} <= raised
 
 
@@ -207,7 +292,9 @@ def test_the_spec_names_every_check_and_only_tests_and_stories_that_there_are() 
     text = (TESTS.parent / "specs" / "invariants.md").read_text(encoding="utf-8")
     checks = {check.__name__ for listed in INVARIANTS.values() for check in listed.checks}
     assert {name for name in checks if f"`{name}`" not in text} == set()
-    named = {f"{name}.py" for name in re.findall(r"`(test_\w+)`", text)} | set(re.findall(r"`(scenarios/\w+\.txt)`", text))
+    named = {f"{name}.py" for name in re.findall(r"`(test_\w+)`", text)} | set(
+        re.findall(r"`(scenarios/\w+\.txt)`", text)
+    )
     assert {name for name in named if not any(TESTS.rglob(name))} == set()
 
 

@@ -1,4 +1,6 @@
-"""A name belongs to its node for as long as that one may live, and a `Register` that comes late replaces nobody (rule 9)."""
+"""A name belongs to its node for as long as that one may live, and a `Register` that comes late
+replaces nobody (rule 9).
+"""
 
 from __future__ import annotations
 
@@ -7,8 +9,8 @@ import pytest
 from pinfold.core import orders, reports
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import NodeName, Peer, Role
-from tests.directory_world import N1, N2, World
-from tests.node_world import NodeWorld
+from tests.support.directory_harness import N1, N2, World
+from tests.support.node_harness import NodeWorld
 
 
 @pytest.fixture
@@ -16,10 +18,16 @@ def world() -> World:
     return World(N1, N2)
 
 
-def register(world: World, boot: str, over: int = 0, name: NodeName = N1) -> orders.Registered | orders.NameTaken:
+def register(
+    world: World, boot: str, over: int = 0, name: NodeName = N1
+) -> orders.Registered | orders.NameTaken:
     """As the wire brings it; the directory's answer."""
     ready = world.step(reports.Register(name, boot, Peer(f"node/{name}"), 100, over=over))
-    (answer,) = [send.message for send in ready.send if isinstance(send.message, orders.Registered | orders.NameTaken)]
+    (answer,) = [
+        send.message
+        for send in ready.send
+        if isinstance(send.message, orders.Registered | orders.NameTaken)
+    ]
     return answer
 
 
@@ -30,14 +38,24 @@ def taken(world: World, boot: str) -> orders.NameTaken:
     if known.alive:
         due = world.state.node_due[N1]
         left_ms = due - world.state.meta.clock_ms
-        return evolve(notice, holder=known.address, heard_ms=due - lease_ms, lease_ms=lease_ms, left_ms=left_ms)
+        return evolve(
+            notice,
+            holder=known.address,
+            heard_ms=due - lease_ms,
+            lease_ms=lease_ms,
+            left_ms=left_ms,
+        )
     return notice
 
 
 @pytest.mark.parametrize("lapsed", [False, True])
 @pytest.mark.parametrize("over", ["nobody", "older"])
-def test_the_late_word_of_a_dead_boot_changes_nothing(world: World, lapsed: bool, over: str) -> None:
-    """Whether its node had been heard of before or not, and whether the living one can be heard or not."""
+def test_the_late_word_of_a_dead_boot_changes_nothing(
+    world: World, lapsed: bool, over: str
+) -> None:
+    """Whether its node had been heard of before or not, and whether the living one can be heard or
+    not.
+    """
     first = world.incarnation(N1)
     copy = world.put("A", N1)
     world.register(N1, "b2")
@@ -120,7 +138,7 @@ def test_a_restart_remembers_who_has_the_name(world: World) -> None:
     assert notice.incarnation == now
 
 
-# ---- at the node ---------------------------------------------------------------------------------------------
+# ---- at the node
 
 
 def registers(world: NodeWorld) -> list[reports.Register]:
@@ -149,7 +167,9 @@ def test_a_newcomer_asks_again_until_the_lease_of_the_last_one_is_over() -> None
     world.tick()
     world.step(orders.NameTaken(0, 1, N1, "b2", 7, Peer("node/other"), 1_000, 3_000, 900))
     for heard_ms, left_ms in ((1_000, 900), (3_999, 2_800), (3_999, 0)):
-        world.step(orders.NameTaken(0, 1, N1, "b2", 7, Peer("node/other"), heard_ms, 3_000, left_ms))
+        world.step(
+            orders.NameTaken(0, 1, N1, "b2", 7, Peer("node/other"), heard_ms, 3_000, left_ms)
+        )
         world.tick(left_ms)
         assert registers(world) == []
         world.tick(world.node.config.register_ms)

@@ -1,4 +1,6 @@
-"""Leases over restarts (rule 10): fixed by a start, lifted by the holder's word, never given twice."""
+"""Leases over restarts (rule 10): fixed by a start, lifted by the holder's word, never given
+twice.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,7 @@ from pinfold.core.directory.state import FORMAT, RECORD_TYPES, DirectoryConfig, 
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.events import Tick
 from pinfold.core.ids import SessionId
-from tests.directory_world import CLIENT, N1, N2, World, id_of
+from tests.support.directory_harness import CLIENT, N1, N2, World, id_of
 
 LEASE_MS = 2_000
 
@@ -39,20 +41,31 @@ def written(world: World) -> list[tuple[str, object]]:
 def test_a_directory_that_was_never_restarted_has_written_down_no_lease(world: World) -> None:
     world.advance(5_000)
     assert fixed(world) == (set(), set())
-    assert not {"session_leases", "node_leases"} & {name for name, rows in world.store.load().items() if rows}
+    assert not {"session_leases", "node_leases"} & {
+        name for name, rows in world.store.load().items() if rows
+    }
 
 
 def test_a_start_fixes_every_lease_in_the_commit_of_its_term(world: World) -> None:
     other = world.open(lease_ms=LEASE_MS)
     world.restart()
     now = world.state.meta.clock_ms
-    assert world.state.session_leases == {world.session: Lease(now + 10_000), other: Lease(now + LEASE_MS)}
-    assert world.state.node_leases == dict.fromkeys((N1, N2), Lease(now + world.config.node_lease_ms))
+    assert world.state.session_leases == {
+        world.session: Lease(now + 10_000),
+        other: Lease(now + LEASE_MS),
+    }
+    assert world.state.node_leases == dict.fromkeys(
+        (N1, N2), Lease(now + world.config.node_lease_ms)
+    )
     assert world.store.load()["session_leases"] == world.state.session_leases
 
 
-@pytest.mark.parametrize("by", ["command", "keepalive", "refusal", "repeated number", "opening again"])
-def test_whatever_a_session_says_lifts_what_was_fixed_and_once_is_enough(world: World, by: str) -> None:
+@pytest.mark.parametrize(
+    "by", ["command", "keepalive", "refusal", "repeated number", "opening again"]
+)
+def test_whatever_a_session_says_lifts_what_was_fixed_and_once_is_enough(
+    world: World, by: str
+) -> None:
     session = world.ask(c.OpenSession(CLIENT, "t", "", LEASE_MS)).session
     done = world.command(c.Pin(id_of("A")), session)
     world.send(done)
@@ -81,13 +94,18 @@ def test_a_node_that_has_lapsed_has_no_lease_to_fix_and_those_after_it_have(worl
 
 
 @pytest.mark.parametrize("whose", ["session", "node"])
-def test_one_silent_holder_of_either_kind_is_enough_for_time_to_be_kept(world: World, whose: str) -> None:
+def test_one_silent_holder_of_either_kind_is_enough_for_time_to_be_kept(
+    world: World, whose: str
+) -> None:
     world.restart()
     for name in (N1, N2) if whose == "session" else (N1,):
         world.beat(name)
     if whose == "node":
         world.ask(c.KeepAlive(CLIENT, "k", world.session))
-    assert (bool(world.state.session_leases), bool(world.state.node_leases)) == (whose == "session", whose == "node")
+    assert (bool(world.state.session_leases), bool(world.state.node_leases)) == (
+        whose == "session",
+        whose == "node",
+    )
     saved = world.state.saved_ms
     world.tick(world.config.lease_save_ms - 1)
     assert world.ready.persist == ()
@@ -131,7 +149,9 @@ def test_a_living_holder_has_its_full_length_after_every_start(world: World) -> 
     assert session in world.state.sessions
 
 
-def test_a_silent_holder_is_over_one_lease_after_the_first_start_whatever_the_later_ones_are(world: World) -> None:
+def test_a_silent_holder_is_over_one_lease_after_the_first_start_whatever_the_later_ones_are(
+    world: World,
+) -> None:
     session = world.open(lease_ms=LEASE_MS)
     world.restart()
     over = world.state.meta.clock_ms + LEASE_MS
@@ -143,7 +163,9 @@ def test_a_silent_holder_is_over_one_lease_after_the_first_start_whatever_the_la
     assert over <= world.state.meta.clock_ms <= over + 500
 
 
-def test_time_alone_is_written_when_a_fixed_lease_counts_by_it_and_then_once_in_save_ms(world: World) -> None:
+def test_time_alone_is_written_when_a_fixed_lease_counts_by_it_and_then_once_in_save_ms(
+    world: World,
+) -> None:
     world.restart()
     times = []
     for _ in range(23):
@@ -169,7 +191,9 @@ def test_a_lease_that_a_start_fixes_anew_is_seen_between_two_states(world: World
         check_progress(before, world.state)
 
 
-def test_a_store_of_before_is_read_and_one_with_leases_is_refused_by_what_does_not_know_them(tmp_path: Path) -> None:
+def test_a_store_of_before_is_read_and_one_with_leases_is_refused_by_what_does_not_know_them(
+    tmp_path: Path,
+) -> None:
     before = {table: kind for table, kind in RECORD_TYPES.items() if not table.endswith("_leases")}
     with LmdbStore(tmp_path, before, owner="directory/0", shard=0, versions=FORMAT) as store:
         directory = Directory(DirectoryConfig(), Directory.blank(store.identity.store_id))

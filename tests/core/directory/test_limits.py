@@ -8,11 +8,18 @@ import attrs
 import pytest
 
 from pinfold.core import commands as c
-from pinfold.core.answers import KeptAlive, PrefixPinned, Refused, Released, SessionClosed, SessionOpened
+from pinfold.core.answers import (
+    KeptAlive,
+    PrefixPinned,
+    Refused,
+    Released,
+    SessionClosed,
+    SessionOpened,
+)
 from pinfold.core.directory.state import DirectoryConfig
 from pinfold.core.ids import CopyId, GroupId, NodeName, Peer, State, Tier
 from pinfold.core.reports import Heartbeat, Inventory, Register, StoreScanned, TierFill
-from tests.directory_world import CLIENT, N1, N2, STORE, World, id_of, spec_of
+from tests.support.directory_harness import CLIENT, N1, N2, STORE, World, id_of, spec_of
 
 
 def refusal(answer: Any, reason: str, check: str) -> None:
@@ -25,7 +32,11 @@ def test_window() -> None:
     world = World(window=1)
     low = world.sequences[world.session] + 1
     world.send(world.command(c.ReleaseRequest("r"), sequence=low, low=low))
-    refusal(world.send(world.command(c.ReleaseRequest("r"), sequence=low + 1, low=low)).answer, "WindowFull", "window")
+    refusal(
+        world.send(world.command(c.ReleaseRequest("r"), sequence=low + 1, low=low)).answer,
+        "WindowFull",
+        "window",
+    )
 
 
 def test_batch_items() -> None:
@@ -39,7 +50,9 @@ def test_sessions_max_and_a_known_token_or_name_still_resumes() -> None:
     world = World(sessions_max=2)
     named = world.open("job", token="t")
     refusal(world.ask(c.OpenSession(CLIENT, "third")), "Overloaded", "sessions_max")
-    refusal(world.ask(c.OpenSession(CLIENT, "beside", "job", join=True)), "Overloaded", "sessions_max")
+    refusal(
+        world.ask(c.OpenSession(CLIENT, "beside", "job", join=True)), "Overloaded", "sessions_max"
+    )
     assert world.ask(c.OpenSession(CLIENT, "t", "job")).session == named
     resumed = world.open("job", token="another")
     assert (resumed > named, len(world.state.sessions)) == (True, 2)
@@ -106,7 +119,11 @@ def test_locate_groups_max(body: str) -> None:
     world = World(locate_groups_max=2)
     world.put("A")
     many = (id_of("A"),) * 3
-    answer = world.query(c.Locate(CLIENT, "l", many)) if body == "locate" else world.do(c.PinPrefix(many))
+    answer = (
+        world.query(c.Locate(CLIENT, "l", many))
+        if body == "locate"
+        else world.do(c.PinPrefix(many))
+    )
     refusal(answer, "TooLarge", "locate_groups_max")
     assert len(world.do(c.PinPrefix(many[:2])).holds) == 2
 
@@ -134,7 +151,11 @@ def test_waiters_max() -> None:
     world = World(waiters_max=1)
     world.create("A")
     world.step(c.Await(CLIENT, "one", "readable", id_of("A"), timeout_ms=1_000))
-    refusal(world.ask(c.Await(CLIENT, "two", "readable", id_of("A"), timeout_ms=1_000)), "Overloaded", "waiters_max")
+    refusal(
+        world.ask(c.Await(CLIENT, "two", "readable", id_of("A"), timeout_ms=1_000)),
+        "Overloaded",
+        "waiters_max",
+    )
     world.tick(1_000)
     world.step(c.Await(CLIENT, "three", "readable", id_of("A"), timeout_ms=1_000))
     assert len(world.state.waiters) == 1
@@ -150,13 +171,20 @@ def test_inventory_parts_max() -> None:
 def test_scan_objects_max() -> None:
     world = World(stores=5, scan_objects_max=1)
     world.tick(1)
-    world.report(N1, StoreScanned(STORE, 1, world.state.scans[STORE].number, (CopyId(0, 1, 0), CopyId(0, 2, 0))))
+    world.report(
+        N1,
+        StoreScanned(STORE, 1, world.state.scans[STORE].number, (CopyId(0, 1, 0), CopyId(0, 2, 0))),
+    )
     assert world.counter("stale_scans") == 1
 
 
 def test_what_only_gives_back_is_never_refused_for_load() -> None:
-    """At every limit at once: release, close, reports, KeepAlive, Heartbeat still count (why 21)."""
-    world = World(N1, N2, capacity=2, sessions_max=2, session_holds_max=2, groups_max=2, waiters_max=1)
+    """At every limit at once: release, close, reports, KeepAlive, Heartbeat still count (why
+    21).
+    """
+    world = World(
+        N1, N2, capacity=2, sessions_max=2, session_holds_max=2, groups_max=2, waiters_max=1
+    )
     copy = world.put("A")
     created = world.create("B", N1)
     pin = world.pin("A")
@@ -199,23 +227,63 @@ def test_lost_told_max() -> None:
 
 
 TESTED_ELSEWHERE = {
-    "stores", "node_lease_ms", "absent_limit_ms", "node_forget_ms", "grace_ms", "write_ms", "move_ms", "max_step_ms",
-    "lease_save_ms", "repair_ms", "scan_ms", "backoff_ms", "backoff_ms_max", "retry_after_ms", "wait_ms_max", "eviction",
-    "placement", "high", "low", "spill", "checks", "check_all_every", "session_lease_ms_min", "session_lease_ms_max",
-    "name_chars_max", "housekeeping_items", "drain_moves_max", "spill_moves_max", "purges_max", "quotas", "unreadable_limit_ms",
-    "weight_size", "weight_coldness", "weight_recompute", "weight_priority", "weight_replicas", "balance_mib_per_s",
-}  # fmt: skip
-"""Durations, marks, switches: test_housekeeping, test_membership, test_migration, test_purge, test_quotas, test_sessions, ..."""
+    "stores",
+    "node_lease_ms",
+    "absent_limit_ms",
+    "node_forget_ms",
+    "grace_ms",
+    "write_ms",
+    "move_ms",
+    "max_step_ms",
+    "lease_save_ms",
+    "repair_ms",
+    "scan_ms",
+    "backoff_ms",
+    "backoff_ms_max",
+    "retry_after_ms",
+    "wait_ms_max",
+    "eviction",
+    "placement",
+    "high",
+    "low",
+    "spill",
+    "checks",
+    "check_all_every",
+    "session_lease_ms_min",
+    "session_lease_ms_max",
+    "name_chars_max",
+    "housekeeping_items",
+    "drain_moves_max",
+    "spill_moves_max",
+    "purges_max",
+    "quotas",
+    "unreadable_limit_ms",
+    "weight_size",
+    "weight_coldness",
+    "weight_recompute",
+    "weight_priority",
+    "weight_replicas",
+    "balance_mib_per_s",
+}
+"""Durations, marks, switches: test_housekeeping, test_membership, test_migration, test_purge,
+test_quotas, test_sessions, ...
+"""
 
 
 def test_every_named_limit_has_a_test_here() -> None:
     names = {field.name for field in attrs.fields(DirectoryConfig)}
     here = {name.removeprefix("test_") for name in globals() if name.startswith("test_")}
-    assert {name for name in names - TESTED_ELSEWHERE if not any(name in test for test in here)} == set()
+    assert {
+        name for name in names - TESTED_ELSEWHERE if not any(name in test for test in here)
+    } == set()
     assert names >= TESTED_ELSEWHERE
 
 
-ODD = [TierFill(Tier.DRAM, 1, 0, 2**63 - 1), TierFill(Tier.DRAM, 1, 0, 0, -1), TierFill(Tier.DRAM, 2**41)]
+ODD = [
+    TierFill(Tier.DRAM, 1, 0, 2**63 - 1),
+    TierFill(Tier.DRAM, 1, 0, 0, -1),
+    TierFill(Tier.DRAM, 2**41),
+]
 
 
 @pytest.mark.parametrize("fill", ODD)

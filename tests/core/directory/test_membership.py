@@ -8,8 +8,19 @@ from pinfold.core import commands as c
 from pinfold.core import orders, reports
 from pinfold.core.ids import NodeName, Peer, Reason, Role, State
 from pinfold.core.reports import Register
-from tests.directory_world import CLIENT, MANIFEST, N1, N2, N3, OTHER_MANIFEST, STORE, World, entry, id_of
-from tests.node_world import NodeWorld
+from tests.support.directory_harness import (
+    CLIENT,
+    MANIFEST,
+    N1,
+    N2,
+    N3,
+    OTHER_MANIFEST,
+    STORE,
+    World,
+    entry,
+    id_of,
+)
+from tests.support.node_harness import NodeWorld
 
 
 @pytest.fixture
@@ -18,10 +29,14 @@ def world() -> World:
 
 
 def notices(world: World, kind: type, name: NodeName) -> list[object]:
-    return [message for target, message in world.sent if isinstance(message, kind) and target == f"node/{name}"]
+    return [
+        message
+        for target, message in world.sent
+        if isinstance(message, kind) and target == f"node/{name}"
+    ]
 
 
-# ---- registration --------------------------------------------------------------------------------------------
+# ---- registration
 
 
 def test_a_registration_is_idempotent_by_boot_while_its_lease_holds(world: World) -> None:
@@ -51,7 +66,10 @@ def test_a_node_is_used_for_placement_only_after_its_first_full_inventory(world:
     world.register(N2, ready=False)
     assert world.create("A", N2).node == N1
     world.put("B")
-    assert world.refused(c.Move(id_of("B"), N2), "NodeNotReady").detail == "n2 has not sent its inventory"
+    assert (
+        world.refused(c.Move(id_of("B"), N2), "NodeNotReady").detail
+        == "n2 has not sent its inventory"
+    )
     world.inventory(N2)
     assert world.create("C", N2).node == N2
 
@@ -73,7 +91,9 @@ def test_others_are_told_that_a_registration_is_over(world: World) -> None:
 
 
 def test_who_has_not_heard_that_a_registration_is_over_is_told_again(world: World) -> None:
-    """`PeerGone` may be lost; whoever still has checks of that registration says so with each heartbeat."""
+    """`PeerGone` may be lost; whoever still has checks of that registration says so with each
+    heartbeat.
+    """
     old = world.incarnation(N1)
     now = world.register(N1, "b2")
     world.restart()
@@ -82,10 +102,14 @@ def test_who_has_not_heard_that_a_registration_is_over_is_told_again(world: Worl
         peers = ((N1, old), (N1, now), (NodeName("n9"), 1))
         ready = world.step(reports.Heartbeat(N2, world.incarnation(N2), term, 0, peers=peers))
         gone = [send for send in ready.send if isinstance(send.message, orders.PeerGone)]
-        assert [(send.target, send.message) for send in gone] == [("node/n2", orders.PeerGone(0, term, N1, old))]
+        assert [(send.target, send.message) for send in gone] == [
+            ("node/n2", orders.PeerGone(0, term, N1, old))
+        ]
     world.lapse(N1)
     ready = world.step(reports.Heartbeat(N2, world.incarnation(N2), term, 0, peers=((N1, now),)))
-    assert not [send for send in ready.send if isinstance(send.message, orders.PeerGone)], "it may come back"
+    assert not [send for send in ready.send if isinstance(send.message, orders.PeerGone)], (
+        "it may come back"
+    )
 
 
 @pytest.mark.parametrize(
@@ -115,7 +139,9 @@ def test_a_registration_at_the_edge_of_what_is_taken_is_taken(world: World, name
     assert world.create("A").node in (N1, N2, N3)
 
 
-def test_a_node_that_takes_no_order_for_a_repair_interval_is_asked_for_an_inventory_once_in_each(world: World) -> None:
+def test_a_node_that_takes_no_order_for_a_repair_interval_is_asked_for_an_inventory_once_in_each(
+    world: World,
+) -> None:
     world.create("A", N1)  # an order that n1 does not take
     asked = []
     for _ in range(9):
@@ -143,7 +169,11 @@ def test_what_is_turned_away_is_counted(world: World) -> None:
     world.beat(N1, incarnation=old)
     world.beat(N1, incarnation=old)
     world.step(Register(N1, "b1", Peer("node/n1"), 100, over=old))
-    assert (world.counter("stale_reports"), world.counter("names_taken"), world.counter("lapses")) == (2, 1, 1)
+    assert (
+        world.counter("stale_reports"),
+        world.counter("names_taken"),
+        world.counter("lapses"),
+    ) == (2, 1, 1)
     assert world.incarnation(N1) > old
 
 
@@ -151,10 +181,16 @@ def test_a_new_address_or_capacity_of_the_same_boot_is_taken_over_and_kept(world
     world.step(Register(N1, "b1", Peer("node/elsewhere"), 7))
     world.restart()
     node = world.state.nodes[N1]
-    assert (node.address, node.capacity, node.incarnation) == ("node/elsewhere", 7, world.incarnation(N1))
+    assert (node.address, node.capacity, node.incarnation) == (
+        "node/elsewhere",
+        7,
+        world.incarnation(N1),
+    )
 
 
-def test_a_node_that_came_back_smaller_than_its_copies_is_no_violation_also_after_a_restart(world: World) -> None:
+def test_a_node_that_came_back_smaller_than_its_copies_is_no_violation_also_after_a_restart(
+    world: World,
+) -> None:
     world.put("A", blocks=4)
     world.register(N1, "b1", capacity=2)
     assert world.create("B", N1).node != N1
@@ -163,11 +199,13 @@ def test_a_node_that_came_back_smaller_than_its_copies_is_no_violation_also_afte
     assert world.state.used[N1] == 4
 
 
-# ---- fencing -------------------------------------------------------------------------------------------------
+# ---- fencing
 
 
 @pytest.mark.parametrize("fact", ["sealed", "done", "freed", "inventory", "heartbeat"])
-def test_reports_of_an_older_incarnation_have_no_effect_and_their_sender_learns_why(world: World, fact: str) -> None:
+def test_reports_of_an_older_incarnation_have_no_effect_and_their_sender_learns_why(
+    world: World, fact: str
+) -> None:
     """FENCE-1."""
     old = world.incarnation(N1)
     copy = world.put("A")
@@ -190,8 +228,12 @@ def test_reports_of_an_older_incarnation_have_no_effect_and_their_sender_learns_
     assert notice == orders.FencedOff(0, 1, old, "b2")
 
 
-def test_the_same_boot_under_an_old_number_is_told_its_own_boot_and_not_fenced_by_itself(world: World) -> None:
-    """Lapse, return, and a heartbeat of before that comes late: nobody has replaced the sender, and it must see that."""
+def test_the_same_boot_under_an_old_number_is_told_its_own_boot_and_not_fenced_by_itself(
+    world: World,
+) -> None:
+    """Lapse, return, and a heartbeat of before that comes late: nobody has replaced the sender, and
+    it must see that.
+    """
     old = world.incarnation(N1)
     world.lapse(N1)
     world.register(N1, "b1")
@@ -223,10 +265,12 @@ def test_a_node_that_hears_of_its_own_boot_registers_again_instead_of_stopping()
     assert node.node.state.fenced
 
 
-# ---- lapse ---------------------------------------------------------------------------------------------------
+# ---- lapse
 
 
-def test_at_lapse_what_was_coming_or_going_leaves_the_record_and_the_rest_is_absent(world: World) -> None:
+def test_at_lapse_what_was_coming_or_going_leaves_the_record_and_the_rest_is_absent(
+    world: World,
+) -> None:
     kept = world.put("A")
     pin = world.pin("A")
     writing = world.create("B")
@@ -278,10 +322,12 @@ def test_no_order_goes_to_a_lapsed_node(world: World) -> None:
     assert len(world.orders(orders.Free)) == count
 
 
-# ---- return --------------------------------------------------------------------------------------------------
+# ---- return
 
 
-def test_the_same_boot_returns_and_its_listed_copies_count_again_at_a_new_epoch(world: World) -> None:
+def test_the_same_boot_returns_and_its_listed_copies_count_again_at_a_new_epoch(
+    world: World,
+) -> None:
     copy = world.put("A")
     replica = world.replica("A", N2)
     epoch = world.group("A").epoch
@@ -360,7 +406,9 @@ def test_after_the_limit_a_replica_is_promoted(world: World) -> None:
     assert not any(hold.lost for hold in world.state.holds.values())
 
 
-def test_a_new_incarnation_counts_orders_anew_so_that_its_heartbeats_are_not_behind(world: World) -> None:
+def test_a_new_incarnation_counts_orders_anew_so_that_its_heartbeats_are_not_behind(
+    world: World,
+) -> None:
     """Else a full inventory would be asked for with every beat until the next order."""
     for name in "ABC":
         world.put(name)
@@ -374,7 +422,9 @@ def test_a_new_incarnation_counts_orders_anew_so_that_its_heartbeats_are_not_beh
     assert not any(asked)
 
 
-def test_a_beat_asks_for_an_inventory_when_an_order_was_not_taken_for_a_whole_interval(world: World) -> None:
+def test_a_beat_asks_for_an_inventory_when_an_order_was_not_taken_for_a_whole_interval(
+    world: World,
+) -> None:
     created = world.create("A")
     assert not world.beat(N1, 0).inventory
     world.now += 1_000

@@ -1,4 +1,6 @@
-"""Moves and replicas (rules 4 and 5): all or nothing, the commit point, and every way in which a move may end."""
+"""Moves and replicas (rules 4 and 5): all or nothing, the commit point, and every way in which a
+move may end.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +12,16 @@ from pinfold.core import commands as c
 from pinfold.core import orders, reports
 from pinfold.core.answers import MoveAccepted, MoveCancelled
 from pinfold.core.ids import NO_COPY, Cause, CopyId, MovePolicy, NodeName, Reason, Role, State
-from tests.directory_world import MANIFEST, N1, N2, N3, OTHER_MANIFEST, STORE, World, id_of
+from tests.support.directory_harness import (
+    MANIFEST,
+    N1,
+    N2,
+    N3,
+    OTHER_MANIFEST,
+    STORE,
+    World,
+    id_of,
+)
 
 
 @pytest.fixture
@@ -22,7 +33,7 @@ def roles(world: World, name: str = "A") -> dict[CopyId, Role]:
     return {copy.id: copy.role for copy in world.state.copies[id_of(name)]}
 
 
-# ---- the happy path ------------------------------------------------------------------------------------------
+# ---- the happy path
 
 
 def test_a_move_begins_with_a_new_epoch_counted_space_and_then_the_order(world: World) -> None:
@@ -37,7 +48,12 @@ def test_a_move_begins_with_a_new_epoch_counted_space_and_then_the_order(world: 
     assert group.cause is Cause.BALANCE
     assert world.state.used == {N1: 1, N2: 1}
     (order,) = world.orders(orders.Fetch, N2)
-    assert (order.copy, order.source_copy, order.source, order.source_address) == (accepted.move, copy, N1, "node/n1")
+    assert (order.copy, order.source_copy, order.source, order.source_address) == (
+        accepted.move,
+        copy,
+        N1,
+        "node/n1",
+    )
     assert order.manifest == MANIFEST
     assert {write[0] for write in world.ready.persist} == {"groups", "answers", "meta"}
 
@@ -82,7 +98,9 @@ def test_a_move_to_the_store_is_worked_by_the_owner(world: World) -> None:
     assert world.state.holds[route].copy == move
 
 
-def test_a_group_is_pulled_in_from_the_store_and_the_object_is_freed_by_the_steward(world: World) -> None:
+def test_a_group_is_pulled_in_from_the_store_and_the_object_is_freed_by_the_steward(
+    world: World,
+) -> None:
     world.put("A")
     stored = world.moved("A", STORE)
     world.advance(600)
@@ -99,14 +117,20 @@ def test_a_group_is_pulled_in_from_the_store_and_the_object_is_freed_by_the_stew
     assert STORE not in world.state.used
 
 
-# ---- refusals ------------------------------------------------------------------------------------------------
+# ---- refusals
 
 
-def test_a_pinned_group_moves_only_where_that_is_allowed_and_then_retires_late(world: World) -> None:
+def test_a_pinned_group_moves_only_where_that_is_allowed_and_then_retires_late(
+    world: World,
+) -> None:
     copy = world.put("A")
     hold = world.pin("A")
     refusal = world.refused(c.Move(id_of("A"), N2), "Pinned")
-    assert (refusal.row, refusal.check, refusal.holder) == ("LOCAL/MOVE/INCOMING", "unpinned_or_allowed", f"{hold} on {copy}")
+    assert (refusal.row, refusal.check, refusal.holder) == (
+        "LOCAL/MOVE/INCOMING",
+        "unpinned_or_allowed",
+        f"{hold} on {copy}",
+    )
     world.moved("A", N2, allow_pinned=True)
     world.advance(5_000)
     assert world.role(copy) is Role.RETIRING
@@ -156,7 +180,9 @@ def test_a_move_to_nowhere_is_refused(world: World) -> None:
 
 @pytest.mark.parametrize("which", ["worker", "target", "replica"])
 def test_a_node_that_can_not_reach_the_store_neither_spills_nor_fetches(which: str) -> None:
-    """Nobody would report, and nobody would free what came of it: the object would be counted for ever."""
+    """Nobody would report, and nobody would free what came of it: the object would be counted for
+    ever.
+    """
     world = World(N1, N2, stores=10)
     world.put("A")
     if which == "worker":
@@ -188,7 +214,7 @@ def test_moves_of_one_group_are_spaced_by_a_growing_back_off(world: World) -> No
     assert world.group("A").failures == 0
 
 
-# ---- how a move ends without commit --------------------------------------------------------------------------
+# ---- how a move ends without commit
 
 ABORTS: dict[str, Callable[[World, CopyId], object]] = {
     "failed": lambda world, move: world.failed(move),
@@ -254,15 +280,23 @@ def test_a_spill_ends_when_its_worker_lapses_and_the_steward_frees_the_object(wo
     assert world.orders(orders.FreeObject, N1) == [orders.FreeObject(move, STORE)]
 
 
-def test_a_copy_id_that_failed_is_never_tried_again_and_late_facts_about_it_are_stale(world: World) -> None:
-    """A late duplicate CopyFailed must not kill the second attempt, nor a late CopyDone the first one's end (why 19)."""
+def test_a_copy_id_that_failed_is_never_tried_again_and_late_facts_about_it_are_stale(
+    world: World,
+) -> None:
+    """A late duplicate CopyFailed must not kill the second attempt, nor a late CopyDone the first
+    one's end (why 19).
+    """
     world.put("A")
     first = world.move("A")
     world.failed(first)
     world.advance(500)
     second = world.move("A")
     assert second != first
-    for fact in (reports.CopyFailed(first, Reason.FAILED), reports.CopyDone(first, MANIFEST), reports.Sealed(first, MANIFEST)):
+    for fact in (
+        reports.CopyFailed(first, Reason.FAILED),
+        reports.CopyDone(first, MANIFEST),
+        reports.Sealed(first, MANIFEST),
+    ):
         world.report(N2, fact)
         assert world.group("A").target == second
         assert world.role(first) is Role.FREEING
@@ -298,12 +332,14 @@ def test_evict_during_a_move_ends_both_in_one_step(world: World) -> None:
     assert world.role(move) is Role.FREEING
 
 
-# ---- what the caller gave --------------------------------------------------------------------------------------
+# ---- what the caller gave
 
 
 @pytest.mark.parametrize("given", [50, 0, 10**9])
 def test_a_caller_may_give_a_move_less_time_and_never_more(world: World, given: int) -> None:
-    """The deadline is a fact of the copy in the making and of the order about it; 0 takes the configured one."""
+    """The deadline is a fact of the copy in the making and of the order about it; 0 takes the
+    configured one.
+    """
     world.put("A")
     within = min(given or world.config.move_ms, world.config.move_ms)
     move = world.move("A", deadline_ms=given)
@@ -314,7 +350,9 @@ def test_a_caller_may_give_a_move_less_time_and_never_more(world: World, given: 
 
 @pytest.mark.parametrize("uptime_ms", [0, 3_000])
 def test_a_deadline_travels_as_the_time_that_is_left(world: World, uptime_ms: int) -> None:
-    """A node has another clock: an order says how long, at first and less when it is repeated, whatever the time is here."""
+    """A node has another clock: an order says how long, at first and less when it is repeated,
+    whatever the time is here.
+    """
     world.put("A")
     world.advance(uptime_ms)
     world.move("A", deadline_ms=800)
@@ -326,8 +364,11 @@ def test_a_deadline_travels_as_the_time_that_is_left(world: World, uptime_ms: in
 def test_what_is_asked_of_an_unknown_group_is_refused_by_name(world: World) -> None:
     none = id_of("none")
     for body in (
-        c.Move(none, N2), c.CancelMove(none, CopyId(0, 1, 0)), c.Replicate(none, N2), c.DropReplica(none, CopyId(0, 1, 0)),
-    ):  # fmt: skip
+        c.Move(none, N2),
+        c.CancelMove(none, CopyId(0, 1, 0)),
+        c.Replicate(none, N2),
+        c.DropReplica(none, CopyId(0, 1, 0)),
+    ):
         assert world.refused(body, "UnknownGroup").check == "known"
 
 

@@ -1,4 +1,6 @@
-"""Moves, continued: the source is lost, going back, readers during a move (rule 5), replicas, and restarts in every phase."""
+"""Moves, continued: the source is lost, going back, readers during a move (rule 5), replicas, and
+restarts in every phase.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +11,7 @@ from pinfold.core import orders
 from pinfold.core.answers import Awaited, Pinned, ReplicaAccepted, Told
 from pinfold.core.ids import NO_COPY, CopyId, MovePolicy, NodeName, Reason, Role, State
 from tests.core.directory.test_migration import ABORTS, roles
-from tests.directory_world import CLIENT, N1, N2, N3, STORE, World, entry, id_of
+from tests.support.directory_harness import CLIENT, N1, N2, N3, STORE, World, entry, id_of
 
 
 @pytest.fixture
@@ -17,7 +19,7 @@ def world() -> World:
     return World(N1, N2, N3, stores=100)
 
 
-# ---- the source is lost --------------------------------------------------------------------------------------
+# ---- the source is lost
 
 
 def test_if_the_source_is_lost_a_replica_is_promoted_and_the_move_aborts(world: World) -> None:
@@ -45,18 +47,24 @@ def test_if_the_source_is_lost_without_a_replica_the_move_goes_on_and_commits(wo
 
 
 @pytest.mark.parametrize("cause", ["failed", "deadline", "other bytes", "target lapses"])
-def test_if_the_source_is_lost_and_the_move_fails_the_loss_is_said(world: World, cause: str) -> None:
+def test_if_the_source_is_lost_and_the_move_fails_the_loss_is_said(
+    world: World, cause: str
+) -> None:
     copy = world.put("A")
     ref = world.ref("A")
     move = world.move("A")
     world.lost(copy)
     ABORTS[cause](world, move)
     group = world.state.groups.get(id_of("A"))
-    assert group is None or (group.state in (State.EVICTING, State.EVICTED) and group.reason is Reason.LOST)
+    assert group is None or (
+        group.state in (State.EVICTING, State.EVICTED) and group.reason is Reason.LOST
+    )
     world.refused(c.Unref(ref), "HoldLost")
 
 
-def test_a_replica_that_came_after_the_source_was_lost_is_promoted_when_the_move_fails(world: World) -> None:
+def test_a_replica_that_came_after_the_source_was_lost_is_promoted_when_the_move_fails(
+    world: World,
+) -> None:
     """There are verified bytes: to say LOST would be a loss by decision."""
     copy = world.put("A")
     move = world.move("A")
@@ -78,7 +86,9 @@ def test_after_the_commit_the_loss_of_the_old_source_is_nothing(world: World) ->
     assert world.group("A").epoch == epoch
 
 
-def test_a_source_that_lapses_under_a_move_may_still_be_replaced_by_the_target(world: World) -> None:
+def test_a_source_that_lapses_under_a_move_may_still_be_replaced_by_the_target(
+    world: World,
+) -> None:
     copy = world.put("A")
     move = world.move("A")
     world.lapse(N1)
@@ -89,7 +99,7 @@ def test_a_source_that_lapses_under_a_move_may_still_be_replaced_by_the_target(w
     assert world.role(copy) is Role.FREEING
 
 
-# ---- going back ----------------------------------------------------------------------------------------------
+# ---- going back
 
 
 def test_a_retiring_copy_takes_over_again_without_a_transfer(world: World) -> None:
@@ -126,7 +136,9 @@ def test_a_move_to_a_replica_promotes_it(world: World) -> None:
 
 
 def test_an_evict_that_forgets_a_pinned_retiring_copy_keeps_it_listed(world: World) -> None:
-    """The record must not be EVICTED while a pinned copy is there, or the next inventory would free it (why 5)."""
+    """The record must not be EVICTED while a pinned copy is there, or the next inventory would free
+    it (why 5).
+    """
     copy = world.put("A")
     hold = world.pin("A")
     move = world.moved("A", N2, allow_pinned=True)
@@ -142,14 +154,20 @@ def test_an_evict_that_forgets_a_pinned_retiring_copy_keeps_it_listed(world: Wor
     assert world.is_in("A", State.EVICTED)
 
 
-# ---- reading during a move (rule 5) --------------------------------------------------------------------------
+# ---- reading during a move (rule 5)
 
 
 @pytest.mark.parametrize(
     ("policy", "reason"),
-    [(MovePolicy.WAIT, "MoveInProgress"), (MovePolicy.TARGET, "MoveInProgress"), (MovePolicy.RECOMPUTE, "Recompute")],
+    [
+        (MovePolicy.WAIT, "MoveInProgress"),
+        (MovePolicy.TARGET, "MoveInProgress"),
+        (MovePolicy.RECOMPUTE, "Recompute"),
+    ],
 )
-def test_policies_that_will_not_read_the_source_are_refused_during_a_move(world: World, policy: MovePolicy, reason: str) -> None:
+def test_policies_that_will_not_read_the_source_are_refused_during_a_move(
+    world: World, policy: MovePolicy, reason: str
+) -> None:
     world.put("A")
     move = world.move("A")
     refusal = world.refused(c.Pin(id_of("A"), policy=policy), reason)
@@ -195,11 +213,15 @@ def test_a_pin_that_is_refused_cancels_no_move(world: World, named: str) -> None
 def test_a_reader_that_waits_is_told_when_the_move_has_settled(world: World) -> None:
     world.put("A")
     move = world.move("A")
-    assert world.step(c.Await(CLIENT, "w", "settled", id_of("A"), move, timeout_ms=10_000)).reply == ()
+    assert (
+        world.step(c.Await(CLIENT, "w", "settled", id_of("A"), move, timeout_ms=10_000)).reply == ()
+    )
     world.done(move)
     (told,) = [reply.message for reply in world.ready.reply]
     assert isinstance(told, Told)
-    assert told.answer == Awaited(id_of("A"), "settled", int(State.LOCAL), world.group("A").epoch, Reason.NONE)
+    assert told.answer == Awaited(
+        id_of("A"), "settled", int(State.LOCAL), world.group("A").epoch, Reason.NONE
+    )
 
 
 def test_rotten_copies_are_counted(world: World) -> None:
@@ -208,7 +230,7 @@ def test_rotten_copies_are_counted(world: World) -> None:
     assert (world.counter("copies_rotten"), world.counter("authorities_lost")) == (1, 2)
 
 
-# ---- replicas ------------------------------------------------------------------------------------------------
+# ---- replicas
 
 
 def test_a_replica_becomes_readable_and_goes_when_it_is_dropped(world: World) -> None:
@@ -274,12 +296,14 @@ def test_two_replicas_in_the_making_and_a_move_do_not_disturb_each_other(world: 
     assert roles(world)[move] is Role.AUTHORITATIVE
 
 
-# ---- restart in every phase ----------------------------------------------------------------------------------
+# ---- restart in every phase
 
 
 @pytest.mark.parametrize("phase", ["begun", "committed", "freeing", "aborted"])
 @pytest.mark.parametrize("order_lost", [False, True])
-def test_a_restart_in_any_phase_ends_in_one_owner_and_no_leak(world: World, phase: str, order_lost: bool) -> None:
+def test_a_restart_in_any_phase_ends_in_one_owner_and_no_leak(
+    world: World, phase: str, order_lost: bool
+) -> None:
     copy = world.put("A")
     move = world.move("A")
     if phase in ("committed", "freeing"):
@@ -305,6 +329,8 @@ def test_a_restart_in_any_phase_ends_in_one_owner_and_no_leak(world: World, phas
             if listed.role is Role.FREEING:
                 assert any(order.copy == listed.id for order in world.orders(orders.Free))
                 world.freed(listed.id)
-    owner = move if phase in ("committed", "freeing") or (phase == "begun" and not order_lost) else copy
+    owner = (
+        move if phase in ("committed", "freeing") or (phase == "begun" and not order_lost) else copy
+    )
     assert roles(world) == {owner: Role.AUTHORITATIVE}
     assert world.is_in("A", State.LOCAL)

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pinfold.core.directory.policies import PLACEMENTS, PlaceView, place, splitmix64
+from pinfold.core.directory.policy.policies import PLACEMENTS, PlaceView, place, splitmix64
 from pinfold.core.ids import NodeName
 
 
@@ -34,22 +34,39 @@ views = st.builds(
 clusters = st.lists(views, max_size=5, unique_by=lambda v: v.node)
 
 
-@given(clusters, st.integers(1, 10), st.sampled_from(sorted(PLACEMENTS)), st.integers(0), st.randoms())
+@given(
+    clusters, st.integers(1, 10), st.sampled_from(sorted(PLACEMENTS)), st.integers(0), st.randoms()
+)
 def test_every_policy_places_where_there_is_room_or_says_none(
     cluster: list[PlaceView], need: int, policy: str, number: int, shuffler: object
 ) -> None:
-    able = {v.node for v in cluster if v.alive and v.ready and not v.draining and v.used + need <= v.capacity}
+    able = {
+        v.node
+        for v in cluster
+        if v.alive and v.ready and not v.draining and v.used + need <= v.capacity
+    }
     chosen = place(cluster, need, PLACEMENTS[policy], None, number)
     assert (chosen in able) if able else (chosen is None)
     shuffler.shuffle(cluster)  # type: ignore[attr-defined]
-    assert place(cluster, need, PLACEMENTS[policy], None, number) == chosen, "order of the views does not matter"
+    assert place(cluster, need, PLACEMENTS[policy], None, number) == chosen, (
+        "order of the views does not matter"
+    )
 
 
-@given(clusters, st.integers(1, 10), st.sampled_from(sorted(PLACEMENTS)), st.sampled_from(names("n1", "n2", "n9")))
-def test_a_wish_is_granted_exactly_if_it_has_room(cluster: list[PlaceView], need: int, policy: str, wish: NodeName) -> None:
+@given(
+    clusters,
+    st.integers(1, 10),
+    st.sampled_from(sorted(PLACEMENTS)),
+    st.sampled_from(names("n1", "n2", "n9")),
+)
+def test_a_wish_is_granted_exactly_if_it_has_room(
+    cluster: list[PlaceView], need: int, policy: str, wish: NodeName
+) -> None:
     able = {v.node for v in cluster if v.can_take(need)}
     chosen = place(cluster, need, PLACEMENTS[policy], wish)
-    assert chosen == (wish if wish in able else place(cluster, need, PLACEMENTS[policy], NodeName("")))
+    assert chosen == (
+        wish if wish in able else place(cluster, need, PLACEMENTS[policy], NodeName(""))
+    )
 
 
 def test_round_robin_takes_turns_by_name_and_leaves_out_who_cannot() -> None:
@@ -82,7 +99,9 @@ def test_power_of_two_with_one_node_takes_it() -> None:
     assert place([view("only")], 1, PLACEMENTS["power_of_two"], number=3) == "only"
 
 
-def test_locality_takes_the_first_preferred_with_room_then_the_nearest_then_the_least_loaded() -> None:
+def test_locality_takes_the_first_preferred_with_room_then_the_nearest_then_the_least_loaded() -> (
+    None
+):
     policy = PLACEMENTS["locality"]
     cluster = [view("a", 10), view("b", 90), view("c", 100), view("d", 5)]
     assert place(cluster, 10, policy, prefer=names("c", "b", "a")) == "b"
@@ -98,7 +117,8 @@ def test_a_node_without_capacity_is_full_and_an_empty_cluster_has_no_room() -> N
 
 
 def test_splitmix_gives_the_published_numbers() -> None:
-    # First outputs of the reference generator seeded with 1234567 (its state grows by the golden gamma).
+    # First outputs of the reference generator seeded with 1234567 (its state grows by the golden
+    # gamma).
     gamma = 0x9E3779B97F4A7C15
     outputs = [splitmix64(1234567 + gamma * n) for n in range(3)]
     assert outputs == [6457827717110365317, 3203168211198807973, 9817491932198370423]

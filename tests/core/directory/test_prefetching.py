@@ -3,24 +3,34 @@
 from pinfold.core import commands as c
 from pinfold.core import orders, reports
 from pinfold.core.client.calls import Ask, Do
-from pinfold.core.directory.prefetch import PARALLEL
+from pinfold.core.directory.policy.prefetch import PARALLEL
 from pinfold.core.directory.state import StoreSpec
 from pinfold.core.ids import Tier, group_id
-from pinfold.job.usefulness import ENGINE, EngineCluster, keys_of
-from tests.directory_world import CLIENT, N1, World, id_of
+from pinfold.workloads.hit_rate import ENGINE, EngineCluster, keys_of
+from tests.support.directory_harness import CLIENT, N1, World, id_of
 
 
 def test_only_the_usable_prefix_of_a_chain_is_prefetched():
     world = World(N1)
     head, tail = world.put("A"), world.put("C")
-    world.step(reports.Report(N1, world.incarnation(N1), tuple(reports.TierChanged(one, Tier.SSD) for one in (head, tail))))
+    world.step(
+        reports.Report(
+            N1,
+            world.incarnation(N1),
+            tuple(reports.TierChanged(one, Tier.SSD) for one in (head, tail)),
+        )
+    )
     for chain, sent in ((False, []), (True, [orders.Prefetch(0, (head,))])):
         world.query(c.Locate(CLIENT, "", tuple(map(id_of, "ABC")), prefix=False, chain=chain))
         assert [send.message for send in world.ready.send] == sent
 
 
 def test_a_chain_returns_from_the_overflow_store_to_a_full_node():
-    cluster = EngineCluster({"n1": 200}, stores=(StoreSpec("other", 999, overflow=False), StoreSpec("nfs", 999)), spill=True)
+    cluster = EngineCluster(
+        {"n1": 200},
+        stores=(StoreSpec("other", 999, overflow=False), StoreSpec("nfs", 999)),
+        spill=True,
+    )
     chain = range(3 * PARALLEL)
     cluster.serve(chain, step=4)
     for number in range(70):

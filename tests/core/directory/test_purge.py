@@ -1,15 +1,17 @@
-"""A purge: all groups of a tenant or model go, whoever writes or holds them, wherever they lie, and stay away."""
+"""A purge: all groups of a tenant or model go, whoever writes or holds them, wherever they lie, and
+stay away.
+"""
 
 import pytest
 
 from pinfold.core import commands as c
 from pinfold.core import effects, orders
 from pinfold.core.answers import Awaited, Created, PurgeAccepted, Refused
-from pinfold.core.directory import purging
+from pinfold.core.directory.handlers import purging
 from pinfold.core.events import ForTenant
 from pinfold.core.ids import CopyId, NodeName, State, Tier
 from pinfold.core.reports import Condition, InventoryEntry, StoreScanned
-from tests.directory_world import CLIENT, MANIFEST, N1, N2, STORE, World, id_of, spec_of
+from tests.support.directory_harness import CLIENT, MANIFEST, N1, N2, STORE, World, id_of, spec_of
 
 
 def purge(world: World) -> str:
@@ -102,7 +104,9 @@ def test_what_a_node_has_that_was_away_goes_when_it_is_back() -> None:
         world.inventory(node, entries)
         world.advance(3_000)
         assert outcome(world, name) == said
-    assert orders.Free(copy) in [message.body for _, message in world.sent if isinstance(message, orders.Order)]
+    assert orders.Free(copy) in [
+        message.body for _, message in world.sent if isinstance(message, orders.Order)
+    ]
 
 
 @pytest.mark.parametrize("is_over", [False, True])
@@ -133,14 +137,20 @@ def test_a_directory_that_takes_in_what_nodes_have_frees_what_was_purged(is_over
     purge(world)
     if is_over:
         world.advance(1_000)
-    kept = {table: records for table, records in world.store.load().items() if table in (effects.META, effects.PURGES)}
+    kept = {
+        table: records
+        for table, records in world.store.load().items()
+        if table in (effects.META, effects.PURGES)
+    }
     world.restore(kept)
     world.register(node, boot="b2", ready=False)
     told = InventoryEntry(copy, Condition.VERIFIED, MANIFEST, Tier.DRAM, 1, spec_of("A"))
     for _ in range(3):
         world.inventory(node, [told])
     assert world.state.groups == {}
-    assert orders.Free(copy) in [message.body for _, message in world.sent if isinstance(message, orders.Order)]
+    assert orders.Free(copy) in [
+        message.body for _, message in world.sent if isinstance(message, orders.Order)
+    ]
 
 
 def without_records() -> World:
@@ -150,7 +160,11 @@ def without_records() -> World:
     world.restart()
     for node in (N1, N2):
         world.register(node, boot="b2", cluster="c1")
-    kept = {table: records for table, records in world.store.load().items() if table in (effects.META, effects.MARKS)}
+    kept = {
+        table: records
+        for table, records in world.store.load().items()
+        if table in (effects.META, effects.MARKS)
+    }
     world.restore(kept)
     return world
 
@@ -184,7 +198,11 @@ def test_a_tenant_purges_its_own_groups_alone() -> None:
     world = World()
     session = world.session
     for number, (tenant, reason) in enumerate((("x", "Forbidden"), ("t", "")), 1):
-        answer = world.step(ForTenant(tenant, c.Command(CLIENT, session, number, number, c.Purge("t")))).reply[0].message.answer
+        answer = (
+            world.step(ForTenant(tenant, c.Command(CLIENT, session, number, number, c.Purge("t"))))
+            .reply[0]
+            .message.answer
+        )
         assert reason == (answer.refusal.reason if isinstance(answer, Refused) else "")
 
 
@@ -214,7 +232,9 @@ def test_limits() -> None:
     assert list(world.state.purges) == [purged.purge], "one that is over makes room"
 
 
-def test_many_purges_look_at_no_more_groups_in_a_tick_than_one(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_many_purges_look_at_no_more_groups_in_a_tick_than_one(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     world = World(housekeeping_items=1)
     for name in "ABCDEFGH":
         world.put(name)
@@ -233,7 +253,9 @@ def test_what_a_store_has_and_no_record_knows_goes_before_the_end_is_told() -> N
     stray = CopyId(0, 1, 0)
 
     def scan(*objects: CopyId) -> None:
-        world.report(N1, StoreScanned(STORE, world.state.meta.term, world.state.scans[STORE].number, objects))
+        world.report(
+            N1, StoreScanned(STORE, world.state.meta.term, world.state.scans[STORE].number, objects)
+        )
         world.advance(4_000)
 
     scan(stray)
@@ -266,4 +288,6 @@ def test_a_purge_waits_for_a_stopped_node_unless_it_was_drained_empty(is_empty):
     name = purge(world)
     world.advance(4_000)
     answer = world.ask(c.Await(CLIENT, "w", "purged", node=NodeName(name)))
-    assert (answer.outcome, answer.waiting_for) == (("purged", "") if is_empty else ("timeout", "an inventory from n2"))
+    assert (answer.outcome, answer.waiting_for) == (
+        ("purged", "") if is_empty else ("timeout", "an inventory from n2")
+    )

@@ -1,4 +1,6 @@
-"""What may be asked: Locate, pages, Describe, Status, Explain, Await. Nothing is changed by asking."""
+"""What may be asked: Locate, pages, Describe, Status, Explain, Await. Nothing is changed by
+asking.
+"""
 
 from __future__ import annotations
 
@@ -6,10 +8,31 @@ import pytest
 
 from pinfold.core import commands as c
 from pinfold.core.answers import Awaited, Described, Explained, Located, Missing, Refused, Told
-from pinfold.core.directory.table import ANSWERS
-from pinfold.core.ids import NO_COPY, GroupId, HoldKind, MovePolicy, NodeName, Peer, Reason, Role, State, Tier
+from pinfold.core.directory.records.table import ANSWERS
+from pinfold.core.ids import (
+    NO_COPY,
+    GroupId,
+    HoldKind,
+    MovePolicy,
+    NodeName,
+    Peer,
+    Reason,
+    Role,
+    State,
+    Tier,
+)
 from pinfold.core.reports import Heartbeat, Register, TierFill
-from tests.directory_world import CLIENT, MANIFEST, N1, N2, N3, STORE, World, id_of, spec_of
+from tests.support.directory_harness import (
+    CLIENT,
+    MANIFEST,
+    N1,
+    N2,
+    N3,
+    STORE,
+    World,
+    id_of,
+    spec_of,
+)
 
 
 @pytest.fixture
@@ -23,10 +46,12 @@ def locate(world: World, names: str, **more: object) -> Located:
     return answer
 
 
-# ---- Locate --------------------------------------------------------------------------------------------------
+# ---- Locate
 
 
-def test_locate_gives_the_longest_readable_run_and_says_where_and_why_it_stops(world: World) -> None:
+def test_locate_gives_the_longest_readable_run_and_says_where_and_why_it_stops(
+    world: World,
+) -> None:
     for name in "ABD":
         world.put(name)
     world.create("C")
@@ -51,11 +76,18 @@ def test_a_route_names_what_a_reader_needs(world: World) -> None:
     copy = world.put("A", blocks=2)
     (route,) = world.query(c.Locate(CLIENT, "l", (id_of("A", 2),))).routes
     assert (route.copy, route.node, route.address, route.tier) == (copy, N1, "node/n1", Tier.DRAM)
-    assert (route.epoch, route.manifest, route.blocks, route.size_bytes) == (world.group("A", 2).epoch, MANIFEST, 2, 8192)
+    assert (route.epoch, route.manifest, route.blocks, route.size_bytes) == (
+        world.group("A", 2).epoch,
+        MANIFEST,
+        2,
+        8192,
+    )
     assert not route.moving
 
 
-def test_a_copy_near_the_reader_is_preferred_then_the_authoritative_one_then_a_store(world: World) -> None:
+def test_a_copy_near_the_reader_is_preferred_then_the_authoritative_one_then_a_store(
+    world: World,
+) -> None:
     copy = world.put("A")
     replica = world.replica("A", N2)
     assert locate(world, "A", near=N2).routes[0].copy == replica
@@ -81,7 +113,10 @@ def test_locate_counts_as_a_use_unless_it_only_looks(world: World) -> None:
     locate(world, "A", touch=False)
     assert world.state.access == before
     locate(world, "A")
-    (number, _, count, *_), (last, *_) = world.state.access[id_of("A")], world.state.access[id_of("B")]
+    (number, _, count, *_), (last, *_) = (
+        world.state.access[id_of("A")],
+        world.state.access[id_of("B")],
+    )
     assert count == before[id_of("A")][2] + 1
     assert number > last
 
@@ -95,7 +130,7 @@ def test_answers_carry_the_term_and_revision_at_which_they_were_true(world: Worl
     assert (reply.message.term, reply.message.revision) == (2, world.state.meta.revision)
 
 
-# ---- Describe and pages --------------------------------------------------------------------------------------
+# ---- Describe and pages
 
 
 def test_describe_shows_the_whole_record_and_who_holds_it(world: World) -> None:
@@ -105,12 +140,19 @@ def test_describe_shows_the_whole_record_and_who_holds_it(world: World) -> None:
     move = world.move("A", N2, allow_pinned=True)
     described = world.query(c.Describe(CLIENT, "d", id_of("A")))
     assert isinstance(described, Described)
-    assert (described.state, described.move, described.move_source) == (State.MIGRATING_OUT, move, copy)
+    assert (described.state, described.move, described.move_source) == (
+        State.MIGRATING_OUT,
+        move,
+        copy,
+    )
     assert [(line.copy, line.role, line.pins) for line in described.copies] == [
         (copy, Role.AUTHORITATIVE, 1),
         (move, Role.INCOMING, 0),
     ]
-    lines = {line.hold: (line.kind, line.copy, line.request, line.session_name) for line in described.holds}
+    lines = {
+        line.hold: (line.kind, line.copy, line.request, line.session_name)
+        for line in described.holds
+    }
     assert lines == {pin: (HoldKind.PIN, copy, "r", "job"), ref: (HoldKind.REF, NO_COPY, "", "")}
     assert described.access_count == 3
     assert isinstance(world.query(c.Describe(CLIENT, "d", id_of("X"))), Refused)
@@ -129,7 +171,9 @@ def test_pages_follow_the_order_of_ids_and_meet_every_group_once(world: World) -
 
 
 def test_a_block_that_groups_share_leads_to_all_of_them_that_there_are(world: World) -> None:
-    """The index of blocks has a list for each: whoever comes adds itself, whoever is forgotten leaves the others there."""
+    """The index of blocks has a list for each: whoever comes adds itself, whoever is forgotten
+    leaves the others there.
+    """
 
     def sharing() -> list[GroupId]:
         return [line.group for line in world.query(c.ListGroups(CLIENT, "", block="shared")).groups]
@@ -169,7 +213,9 @@ def test_a_line_of_a_page_sums_a_group_up(world: World) -> None:
     assert (line.size_bytes, line.blocks, line.prefix, line.state) == (8192, 2, "A", State.LOCAL)
 
 
-def test_a_re_created_group_is_found_by_its_new_request_and_no_longer_by_the_old(world: World) -> None:
+def test_a_re_created_group_is_found_by_its_new_request_and_no_longer_by_the_old(
+    world: World,
+) -> None:
     world.put("A", request="old")
     world.do(c.Evict(id_of("A")))
     world.create("A", request="new")
@@ -177,7 +223,7 @@ def test_a_re_created_group_is_found_by_its_new_request_and_no_longer_by_the_old
     assert len(world.query(c.ListGroups(CLIENT, "p", request="new")).groups) == 1
 
 
-# ---- Status --------------------------------------------------------------------------------------------------
+# ---- Status
 
 
 def test_status_tells_of_nodes_stores_sessions_and_what_was_counted(world: World) -> None:
@@ -185,12 +231,19 @@ def test_status_tells_of_nodes_stores_sessions_and_what_was_counted(world: World
     world.pin("A")
     world.refused(c.Pin(id_of("X")), "UnknownGroup")
     fill = (TierFill(Tier.DRAM, 100, 1, 4),)
-    world.step(Heartbeat(N1, world.incarnation(N1), 1, 9, fill, ("check 3 on c0.4.0 for 40000 ms",)))
+    world.step(
+        Heartbeat(N1, world.incarnation(N1), 1, 9, fill, ("check 3 on c0.4.0 for 40000 ms",))
+    )
     world.lapse(N3)
     status = world.query(c.Status(CLIENT, "s"))
     lines = {line.node: line for line in status.nodes}
     assert list(lines) == [N1, N2, N3, STORE]
-    assert (lines[N1].used, lines[N1].quarantined, lines[N1].copies, lines[N1].ready) == (1, 0, 1, True)
+    assert (lines[N1].used, lines[N1].quarantined, lines[N1].copies, lines[N1].ready) == (
+        1,
+        0,
+        1,
+        True,
+    )
     assert not lines[N3].alive
     assert (lines[STORE].store, lines[STORE].capacity) == (True, 50)
     assert (status.sessions, status.groups, status.holds) == (1, 1, 1)
@@ -201,14 +254,16 @@ def test_status_tells_of_nodes_stores_sessions_and_what_was_counted(world: World
 
 def test_what_a_node_reports_as_stuck_or_quarantined_is_shown_and_counted() -> None:
     world = World(N1, capacity=10)
-    world.step(Heartbeat(N1, world.incarnation(N1), 1, 0, (TierFill(Tier.DRAM, 10, 0, 6),), ("check 3",)))
+    world.step(
+        Heartbeat(N1, world.incarnation(N1), 1, 0, (TierFill(Tier.DRAM, 10, 0, 6),), ("check 3",))
+    )
     (line,) = world.query(c.Status(CLIENT, "s")).nodes
     assert (line.stuck, line.quarantined) == (("check 3",), 6)
     world.refused(c.Create(spec_of("A", 5), N1), "NoSpace")
     world.create("B", N1, 4)
 
 
-# ---- Explain -------------------------------------------------------------------------------------------------
+# ---- Explain
 
 
 def explain(world: World, body: object) -> Explained:
@@ -223,7 +278,10 @@ def test_explain_names_the_refusal_and_shows_each_check_of_the_row(world: World)
     explained = explain(world, c.Move(id_of("A"), N2))
     assert explained.refusal is not None
     assert (explained.refusal.reason, explained.refusal.holder) == ("Pinned", f"{hold} on {copy}")
-    standing = f"LOCAL at epoch {world.group('A').epoch}, 0 refs, copies: {copy} AUTHORITATIVE at n1 with 1 pins"
+    standing = (
+        f"LOCAL at epoch {world.group('A').epoch}, 0 refs, copies: {copy} AUTHORITATIVE at n1 "
+        "with 1 pins"
+    )
     assert explained.steps[0] == standing
     assert "row LOCAL/MOVE/INCOMING, check unpinned_or_allowed: no -> Pinned" in explained.steps
     assert explain(world, c.Move(id_of("A"), N2, allow_pinned=True)).refusal is None
@@ -232,19 +290,42 @@ def test_explain_names_the_refusal_and_shows_each_check_of_the_row(world: World)
 def bodies(world: World) -> list[c.Body]:
     copy = world.state.copies[id_of("A")][0].id
     return [
-        c.Move(id_of("A"), N2), c.Move(id_of("A"), N1), c.Move(id_of("A"), N3, expected_epoch=1), c.Move(id_of("A"), N3, True),
-        c.Replicate(id_of("A"), N2), c.Replicate(id_of("A"), STORE), c.Evict(id_of("A")), c.Evict(id_of("A"), expected_epoch=1),
-        c.Pin(id_of("A")), c.Pin(id_of("A"), copy), c.Pin(id_of("A"), policy=MovePolicy.WAIT), c.Ref(id_of("A")),
-        c.DropReplica(id_of("A"), copy), c.Create(spec_of("A"), N1), c.CancelMove(id_of("A"), copy),
-    ]  # fmt: skip
+        c.Move(id_of("A"), N2),
+        c.Move(id_of("A"), N1),
+        c.Move(id_of("A"), N3, expected_epoch=1),
+        c.Move(id_of("A"), N3, True),
+        c.Replicate(id_of("A"), N2),
+        c.Replicate(id_of("A"), STORE),
+        c.Evict(id_of("A")),
+        c.Evict(id_of("A"), expected_epoch=1),
+        c.Pin(id_of("A")),
+        c.Pin(id_of("A"), copy),
+        c.Pin(id_of("A"), policy=MovePolicy.WAIT),
+        c.Ref(id_of("A")),
+        c.DropReplica(id_of("A"), copy),
+        c.Create(spec_of("A"), N1),
+        c.CancelMove(id_of("A"), copy),
+    ]
 
 
-SCENES = ("local", "pinned", "referenced", "full", "moving", "leaving", "absent", "replicated", "writing")
+SCENES = (
+    "local",
+    "pinned",
+    "referenced",
+    "full",
+    "moving",
+    "leaving",
+    "absent",
+    "replicated",
+    "writing",
+)
 
 
 @pytest.mark.parametrize("scene", SCENES)
 def test_explain_agrees_with_what_the_command_then_answers(scene: str) -> None:
-    """For each command: refused or not alike; and the first check that says no is the one that refuses."""
+    """For each command: refused or not alike; and the first check that says no is the one that
+    refuses.
+    """
     world = World(N1, N2, N3, stores=50)
     if scene == "full":
         world = World(N1, N2, N3, capacity=1, stores=50)
@@ -265,7 +346,11 @@ def test_explain_agrees_with_what_the_command_then_answers(scene: str) -> None:
     for number in range(len(bodies(world))):
         trial = World.__new__(World)
         trial.__dict__.update(world.__dict__)
-        trial.directory, trial.store, trial.sequences = world.directory.copy(), world.store.copy(), dict(world.sequences)
+        trial.directory, trial.store, trial.sequences = (
+            world.directory.copy(),
+            world.store.copy(),
+            dict(world.sequences),
+        )
         body = bodies(world)[number]
         explained = explain(trial, body)
         answer = trial.do(body)
@@ -280,7 +365,10 @@ def test_explain_agrees_with_what_the_command_then_answers(scene: str) -> None:
         elif explained.steps[-1].startswith("no row"):
             assert explained.steps[-1].endswith(f"refused as {refusal.reason}"), body
         else:
-            assert said_no[0].startswith(f"row {refusal.row}, check {refusal.check}: no -> "), (body, explained)
+            assert said_no[0].startswith(f"row {refusal.row}, check {refusal.check}: no -> "), (
+                body,
+                explained,
+            )
 
 
 OUTSIDE = ("is_target", "listed", "reaches_store", "usable")
@@ -290,15 +378,22 @@ OUTSIDE = ("is_target", "listed", "reaches_store", "usable")
 def test_explain_says_when_there_is_no_record_or_no_row(world: World) -> None:
     assert explain(world, c.Evict(id_of("X"))).steps == ("there is no record of this group",)
     world.create("A")
-    assert explain(world, c.Evict(id_of("A"))).steps[-1] == "no row for EVICT in WRITING: refused as NotSealed"
+    assert (
+        explain(world, c.Evict(id_of("A"))).steps[-1]
+        == "no row for EVICT in WRITING: refused as NotSealed"
+    )
     assert explain(world, c.ReleaseRequest("r")) == Explained(None, ())
 
 
-# ---- Await ---------------------------------------------------------------------------------------------------
+# ---- Await
 
 
 def told(world: World) -> list[Awaited]:
-    return [reply.message.answer for reply in world.ready.reply if isinstance(reply.message.answer, Awaited)]
+    return [
+        reply.message.answer
+        for reply in world.ready.reply
+        if isinstance(reply.message.answer, Awaited)
+    ]
 
 
 def test_await_answers_at_once_what_has_happened_already(world: World) -> None:
@@ -351,5 +446,7 @@ def test_a_question_that_makes_no_sense_is_refused(world: World) -> None:
 
 def test_a_wait_lasts_no_longer_than_the_named_limit() -> None:
     world = World(wait_ms_max=500)
-    world.step(c.Await(CLIENT, "w", "readable", id_of("A"), world.create("A").copy, timeout_ms=10**9))
+    world.step(
+        c.Await(CLIENT, "w", "readable", id_of("A"), world.create("A").copy, timeout_ms=10**9)
+    )
     assert next(iter(world.state.waiters.values())).due == world.state.meta.clock_ms + 500

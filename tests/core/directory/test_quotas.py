@@ -5,13 +5,23 @@ import pytest
 import pinfold
 from pinfold.core import commands as c
 from pinfold.core.answers import Created
-from pinfold.core.directory.quotas import quota_of
+from pinfold.core.directory.records.quotas import quota_of
 from pinfold.core.directory.state import DirectoryConfig
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, Reason, State, group_id
-from pinfold.loops.figures import may_see
-from tests.directory_world import BLOCK, N1, N2, OTHER_MANIFEST, STORE, World, entry, id_of, spec_of
-from tests.running import small, until
+from pinfold.loops.stats import may_see
+from tests.support.directory_harness import (
+    BLOCK,
+    N1,
+    N2,
+    OTHER_MANIFEST,
+    STORE,
+    World,
+    entry,
+    id_of,
+    spec_of,
+)
+from tests.support.processes import small, until
 
 
 def of(tenant: str, name: str, blocks: int = 1) -> c.Spec:
@@ -120,8 +130,6 @@ def test_a_quota_of_ones_own_counts_before_that_of_all_others(tenant: str, slots
     assert quota_of(DirectoryConfig(quotas=(("a", 5),)), "c") == 0
 
 
-
-
 def test_many_tenants_above_their_mark_have_their_turn_one_after_the_other() -> None:
     world = World(N1, quotas=(("*", 2),), high=500, low=400)
     for tenant in "abcdef":
@@ -146,7 +154,10 @@ def test_a_newer_content_that_a_restore_finds_counts_with_its_own_size() -> None
     world.restore(backup)
     assert world.state.taken == {"t": 1}
     world.register(N1, boot="b2", ready=False)
-    told = evolve(entry(newer, manifest=OTHER_MANIFEST, slots=3), spec=evolve(spec_of("A"), sizes=(3 * BLOCK,)))
+    told = evolve(
+        entry(newer, manifest=OTHER_MANIFEST, slots=3),
+        spec=evolve(spec_of("A"), sizes=(3 * BLOCK,)),
+    )
     world.inventory(N1, [told])
     assert world.state.taken == {"t": 3}
     world.do(c.Evict(id_of("A")))
@@ -179,7 +190,9 @@ def test_a_pinned_migration_source_counts_until_it_is_released() -> None:
 
 @pytest.mark.parametrize("limit", ["groups_max", "copies_max"])
 def test_small_groups_within_the_quota_do_not_take_the_records_of_others(limit: str) -> None:
-    world = World(N1, quotas=(("t", 50),), high=1000, groups_max=10 if limit == "groups_max" else 1_000)
+    world = World(
+        N1, quotas=(("t", 50),), high=1000, groups_max=10 if limit == "groups_max" else 1_000
+    )
     world.lapse(N1)
     world.register(N1, capacity=100, copies_max=10 if limit == "copies_max" else 0)
     for spec in [of("x", "old"), *[of("t", str(number)) for number in range(20)]]:
@@ -196,7 +209,11 @@ def test_a_quota_set_at_run_time_covers_existing_groups_and_overrides_the_settin
     world = World(N1, quotas=(("u", 7),), high=1000, housekeeping_items=1)
     for number in range(20):
         world.put(str(number))
-    for change, taken in (({"quota_bytes": 18 * BLOCK}, 18), ({"records": 16}, 16), ({"quota_bytes": 0, "records": 0}, None)):
+    for change, taken in (
+        ({"quota_bytes": 18 * BLOCK}, 18),
+        ({"records": 16}, 16),
+        ({"quota_bytes": 0, "records": 0}, None),
+    ):
         world.do(c.SetLimits("t", **change))
         while world.ready.alarm == world.now:
             world.tick()
@@ -209,7 +226,14 @@ def test_a_quota_set_at_run_time_covers_existing_groups_and_overrides_the_settin
 
 @pytest.mark.parametrize(
     "bad",
-    [{"tenant": ""}, {"tenant": "é" * 200}, {"priority": "top"}, {"requests_per_s": -1}, {"quota_bytes": 9}, {"records": 1}]
+    [
+        {"tenant": ""},
+        {"tenant": "é" * 200},
+        {"priority": "top"},
+        {"requests_per_s": -1},
+        {"quota_bytes": 9},
+        {"records": 1},
+    ],
 )
 def test_invalid_limits_change_nothing(bad: dict) -> None:
     assert World(N1).refused(c.SetLimits(**{"tenant": "t"} | bad), "BadRequest").check == "limits"
@@ -226,7 +250,10 @@ def test_who_puts_too_much_loses_only_his_own_and_status_tells() -> None:
     def key(tenant: str, number: int) -> pinfold.Key:
         return pinfold.Key(tenant, "m", "r", pinfold.Layout(), str(number), 1)
 
-    with small("n1", directory__quotas="greedy=64KiB") as cluster, pinfold.connect(cluster.endpoint) as cache:
+    with (
+        small("n1", directory__quotas="greedy=64KiB") as cluster,
+        pinfold.connect(cluster.endpoint) as cache,
+    ):
         for number in range(8):
             cache.put_cache(key("modest", number), [b"m" * 4_096])
         for number in range(100):
@@ -235,4 +262,7 @@ def test_who_puts_too_much_loses_only_his_own_and_status_tells() -> None:
         assert 8 <= len(routes) <= 16
         assert cache.get_cache(key("greedy", 99)).data
         assert len(cache.locate([key("modest", number) for number in range(8)]).routes) == 8
-        until(lambda: dict(cache.status().counters)["process.tenant_room.greedy"] == 65_536, "status tells")
+        until(
+            lambda: dict(cache.status().counters)["process.tenant_room.greedy"] == 65_536,
+            "status tells",
+        )

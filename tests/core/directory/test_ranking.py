@@ -6,12 +6,12 @@ import pytest
 
 from benchmarks.workloads import shifting, zipf
 from pinfold.core import commands as c
-from pinfold.core.directory import reuse
-from pinfold.core.directory.policies import POLICIES
+from pinfold.core.directory.policy import reuse_model
+from pinfold.core.directory.policy.policies import POLICIES
 from pinfold.core.ids import State
-from pinfold.job.cache_model import exact_lru, group_ids, usable_hits
-from pinfold.job.usefulness import EngineCluster
-from tests.directory_world import N1, World, id_of, spec_of
+from pinfold.workloads.cache_model import exact_lru, group_ids, usable_hits
+from pinfold.workloads.hit_rate import EngineCluster
+from tests.support.directory_harness import N1, World, id_of, spec_of
 
 
 def victim(world, names):
@@ -35,7 +35,10 @@ def test_a_ttl_expires_a_group_once_it_is_unused_and_unheld():
     assert world.counter("expirations") == 3
 
 
-@pytest.mark.parametrize(("weights", "expected"), [({}, "B"), ({"weight_priority": 0}, "A"), ({"weight_recompute": 10**6}, "A")])
+@pytest.mark.parametrize(
+    ("weights", "expected"),
+    [({}, "B"), ({"weight_priority": 0}, "A"), ({"weight_recompute": 10**6}, "A")],
+)
 def test_the_weights_of_the_cost_policy_are_settings(weights, expected):
     world = World(N1, capacity=2, high=1000, low=1000, eviction="cost", **weights)
     world.put("A", priority=1)
@@ -73,8 +76,8 @@ def test_the_policy_stays_near_lru_where_there_is_nothing_to_learn():
 
 
 def test_the_model_is_bounded_and_is_lru_without_reuse(monkeypatch):
-    monkeypatch.setattr(reuse, "HISTORY_MAX", 100)
-    model, chance = reuse.ReuseModel(), Random(1)
+    monkeypatch.setattr(reuse_model, "HISTORY_MAX", 100)
+    model, chance = reuse_model.ReuseModel(), Random(1)
     for clock in range(0, 10_000, 10):
         model.advance(clock, 1_000)
         assert model.observe([chance.randbytes(16) for _ in range(10)], [0] * 10) == [(0, 1)] * 10

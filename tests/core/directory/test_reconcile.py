@@ -1,4 +1,6 @@
-"""Level-triggered repair (rules 7 and 8): what inventories and scans may change, and what they may not (INV-1)."""
+"""Level-triggered repair (rules 7 and 8): what inventories and scans may change, and what they may
+not (INV-1).
+"""
 
 from __future__ import annotations
 
@@ -9,7 +11,7 @@ from pinfold.core import orders, reports
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, Reason, Role, State, Tier
 from pinfold.core.reports import Condition, Inventory
-from tests.directory_world import MANIFEST, N1, N2, OTHER_MANIFEST, World, entry, id_of
+from tests.support.directory_harness import MANIFEST, N1, N2, OTHER_MANIFEST, World, entry, id_of
 
 
 @pytest.fixture
@@ -25,18 +27,22 @@ def test_a_heartbeat_repeats_what_was_lost_and_its_answer_confirms_it(world: Wor
         ready = world.step(beat)
         assert ready.send[-1].message.heard == facts
         assert world.is_in("A", State.LOCAL)
-    assert world.counter("stale_facts") == 0, "a repetition is no news, and nothing is wrong with it"
+    assert world.counter("stale_facts") == 0, (
+        "a repetition is no news, and nothing is wrong with it"
+    )
     stale = evolve(beat, incarnation=0, facts=(reports.Freed(copy),))
     world.step(stale)
     assert world.is_in("A", State.LOCAL)
 
 
-# ---- presence ------------------------------------------------------------------------------------------------
+# ---- presence
 
 
 @pytest.mark.parametrize("stale", ["number", "term"])
 def test_presence_always_counts(world: World, stale: str) -> None:
-    """CopyDone was lost; an inventory says the same, however old it is: what is verified stays verified."""
+    """CopyDone was lost; an inventory says the same, however old it is: what is verified stays
+    verified.
+    """
     world.put("A")
     move = world.move("A")
     created = world.create("B", N2)
@@ -50,14 +56,19 @@ def test_presence_always_counts(world: World, stale: str) -> None:
     assert world.group("B").manifest == OTHER_MANIFEST
 
 
-def test_presence_with_other_bytes_than_the_record_s_is_a_failed_copy_or_a_lost_one(world: World) -> None:
+def test_presence_with_other_bytes_than_the_record_s_is_a_failed_copy_or_a_lost_one(
+    world: World,
+) -> None:
     world.put("A")
     move = world.move("A")
     world.inventory(N2, [entry(move, manifest=OTHER_MANIFEST)])
     assert world.is_in("A", State.LOCAL)
     assert world.role(move) is Role.FREEING
     other = world.put("B")
-    world.inventory(N1, [*(e for e in world.entries(N1) if e.copy != other), entry(other, manifest=OTHER_MANIFEST)])
+    world.inventory(
+        N1,
+        [*(e for e in world.entries(N1) if e.copy != other), entry(other, manifest=OTHER_MANIFEST)],
+    )
     assert world.group("B").reason is Reason.LOST
 
 
@@ -79,11 +90,13 @@ def test_a_tier_in_an_inventory_is_a_hint_that_is_not_persisted(world: World) ->
     assert world.do(c.Pin(id_of("A"))).route.tier is Tier.DRAM
 
 
-# ---- absence -------------------------------------------------------------------------------------------------
+# ---- absence
 
 
 def test_absence_before_the_last_order_about_a_copy_says_nothing(world: World) -> None:
-    """The inventory was taken before the Fetch, CopyDone overtook it: the group must not be declared lost (why 3)."""
+    """The inventory was taken before the Fetch, CopyDone overtook it: the group must not be
+    declared lost (why 3).
+    """
     world.put("A")
     taken = world.state.numbers.get(N2, 0)
     move = world.move("A")
@@ -96,8 +109,15 @@ def test_an_order_that_was_not_taken_is_sent_again_under_a_new_number(world: Wor
     created = world.create("A")
     world.inventory(N1, [], number=0)
     assert world.is_in("A", State.WRITING)
-    sent = [m for t, m in world.sent if isinstance(m, orders.Order) and isinstance(m.body, orders.Reserve)]
-    assert [(order.body.copy, order.number) for order in sent] == [(created.copy, 1), (created.copy, 2)]
+    sent = [
+        m
+        for t, m in world.sent
+        if isinstance(m, orders.Order) and isinstance(m.body, orders.Reserve)
+    ]
+    assert [(order.body.copy, order.number) for order in sent] == [
+        (created.copy, 1),
+        (created.copy, 2),
+    ]
 
 
 def test_a_free_that_was_not_taken_is_sent_again(world: World) -> None:
@@ -158,7 +178,9 @@ def test_a_readable_copy_that_its_node_is_freeing_is_lost(world: World) -> None:
 
 
 def test_an_inventory_from_before_the_verification_loses_nothing(world: World) -> None:
-    """The report of the verification has overtaken it: no order has come in between, so no number tells."""
+    """The report of the verification has overtaken it: no order has come in between, so no number
+    tells.
+    """
     copy = world.put("A")
     world.inventory(N1, [entry(copy, Condition.RESERVED)])
     assert world.role(copy) is Role.AUTHORITATIVE
@@ -180,14 +202,27 @@ def test_an_incoming_copy_that_its_node_is_freeing_will_not_come(world: World) -
     assert world.is_in("A", State.LOCAL)
 
 
-# ---- parts ---------------------------------------------------------------------------------------------------
+# ---- parts
 
 
-def part(world: World, number: int, of: int, *entries: reports.InventoryEntry, snapshot: int = 50, taken: int = 100) -> None:
-    world.step(Inventory(N1, world.incarnation(N1), world.state.meta.term, taken, snapshot, number, of, entries))
+def part(
+    world: World,
+    number: int,
+    of: int,
+    *entries: reports.InventoryEntry,
+    snapshot: int = 50,
+    taken: int = 100,
+) -> None:
+    world.step(
+        Inventory(
+            N1, world.incarnation(N1), world.state.meta.term, taken, snapshot, number, of, entries
+        )
+    )
 
 
-def test_an_inventory_in_parts_counts_when_it_is_whole_in_any_order_and_with_duplicates(world: World) -> None:
+def test_an_inventory_in_parts_counts_when_it_is_whole_in_any_order_and_with_duplicates(
+    world: World,
+) -> None:
     copies = [world.put(name) for name in "ABC"]
     part(world, 2, 3, entry(copies[2]))
     part(world, 2, 3, entry(copies[2]))
@@ -207,7 +242,9 @@ def test_parts_of_two_snapshots_are_never_put_together(world: World) -> None:
     assert all(world.role(copy) is Role.AUTHORITATIVE for copy in copies)
 
 
-def test_a_late_part_of_an_earlier_snapshot_does_not_take_the_place_of_a_later_one(world: World) -> None:
+def test_a_late_part_of_an_earlier_snapshot_does_not_take_the_place_of_a_later_one(
+    world: World,
+) -> None:
     copies = [world.put(name) for name in "AB"]
     part(world, 0, 2, entry(copies[0]), snapshot=51)
     part(world, 0, 2, snapshot=50)
@@ -237,7 +274,7 @@ def test_an_impossible_part_is_dropped(world: World, number: int, of: int) -> No
     assert not world.state.arriving
 
 
-# ---- unknown copies ------------------------------------------------------------------------------------------
+# ---- unknown copies
 
 
 def test_an_unknown_copy_is_freed_if_it_is_not_newer_than_the_directory(world: World) -> None:
@@ -264,7 +301,9 @@ def test_copies_of_other_shards_are_none_of_this_directory_s_business(world: Wor
 
 
 def test_what_an_inventory_decides_does_not_make_a_newer_copy_look_old() -> None:
-    """The loss of one copy raises the revision to that of another, of which the old store knows nothing: it is not freed."""
+    """The loss of one copy raises the revision to that of another, of which the old store knows
+    nothing: it is not freed.
+    """
     world = World()
     world.put("A")
     newer = CopyId(0, world.state.meta.revision + 1, 0)
@@ -310,10 +349,12 @@ def test_a_stored_backup_of_before_meets_a_copy_of_after_and_frees_nothing() -> 
     assert world.orders(orders.Free) == []
 
 
-# ---- reports -------------------------------------------------------------------------------------------------
+# ---- reports
 
 
-def test_a_stale_fact_is_counted_and_those_after_it_in_the_same_report_are_taken(world: World) -> None:
+def test_a_stale_fact_is_counted_and_those_after_it_in_the_same_report_are_taken(
+    world: World,
+) -> None:
     created = world.create("A", N1)
     world.report(N1, reports.Freed(CopyId(0, 1, 9)), reports.Sealed(created.copy, MANIFEST))
     assert world.is_in("A", State.LOCAL)

@@ -1,4 +1,6 @@
-"""One hold for a run: taken and given back in one record, while each part can end, move or be lost alone (rule 2, HOLD-1)."""
+"""One hold for a run: taken and given back in one record, while each part can end, move or be lost
+alone (rule 2, HOLD-1).
+"""
 
 from __future__ import annotations
 
@@ -7,7 +9,7 @@ import pytest
 from pinfold.core import commands as c
 from pinfold.core.answers import PrefixPinned, Released
 from pinfold.core.ids import GroupId, HoldId, Role, SessionId, State
-from tests.directory_world import CLIENT, N2, World, id_of
+from tests.support.directory_harness import CLIENT, N2, World, id_of
 
 NAMES = "ABCDE"
 
@@ -24,7 +26,9 @@ def ids(names: str) -> tuple[GroupId, ...]:
     return tuple(map(id_of, names))
 
 
-def pinned(world: World, names: str = NAMES, session: SessionId | None = None, **more: object) -> PrefixPinned:
+def pinned(
+    world: World, names: str = NAMES, session: SessionId | None = None, **more: object
+) -> PrefixPinned:
     answer = world.do(c.PinPrefix(ids(names), **more), session or world.session)  # type: ignore[arg-type]
     assert isinstance(answer, PrefixPinned)
     return answer
@@ -33,13 +37,21 @@ def pinned(world: World, names: str = NAMES, session: SessionId | None = None, *
 def held(world: World) -> str:
     """The groups with a pin, as many times as they have one."""
     names = {id_of(name): name for name in "ABCDEF"}
-    return "".join(sorted(names[world.state.group_of[copy]] * count for copy, count in world.state.pinned.items()))
+    return "".join(
+        sorted(
+            names[world.state.group_of[copy]] * count for copy, count in world.state.pinned.items()
+        )
+    )
 
 
 def test_a_run_is_one_record_and_one_write_at_its_beginning_and_at_its_end(world: World) -> None:
     run = pinned(world)
     assert [table for table, *_ in world.ready.persist].count("holds") == 1
-    assert (len(world.state.holds), world.state.holding, held(world)) == (1, {world.session: 5}, NAMES)
+    assert (len(world.state.holds), world.state.holding, held(world)) == (
+        1,
+        {world.session: 5},
+        NAMES,
+    )
     assert isinstance(world.do(c.Unpin(run.hold, 5)), Released)
     assert [table for table, *_ in world.ready.persist].count("holds") == 1
     assert (world.state.holds, world.state.holding, held(world)) == ({}, {}, "")
@@ -51,7 +63,9 @@ def test_a_run_is_one_record_and_one_write_at_its_beginning_and_at_its_end(world
 def test_each_part_can_be_given_back_alone_in_any_order_and_over_restarts(world: World) -> None:
     run = pinned(world)
     for at, left in ((2, "ABDE"), (0, "BDE"), (4, "BD")):
-        assert world.do(c.Unpin(run.holds[at])) == Released(id_of(NAMES[at]), run.holds[at], world.state.meta.revision)
+        assert world.do(c.Unpin(run.holds[at])) == Released(
+            id_of(NAMES[at]), run.holds[at], world.state.meta.revision
+        )
         assert held(world) == left
         world.refused(c.Unpin(run.holds[at]), "AlreadyDone")
         world.restart()
@@ -116,7 +130,9 @@ def test_the_same_group_twice_is_held_twice(world: World) -> None:
     assert held(world) == "AAB"
     world.do(c.Unpin(run.holds[0]))
     assert held(world) == "AB"
-    assert [line.hold for line in world.query(c.Describe(CLIENT, "d", id_of("A"))).holds] == [run.holds[2]]
+    assert [line.hold for line in world.query(c.Describe(CLIENT, "d", id_of("A"))).holds] == [
+        run.holds[2]
+    ]
     world.do(c.Unpin(run.holds[2]))
     assert held(world) == "B"
 
@@ -153,7 +169,10 @@ def test_who_resumes_a_name_is_told_of_each_part_and_may_give_it_back(world: Wor
     run = pinned(world, "ABC", job)
     world.do(c.Unpin(run.holds[1]), job)
     opened = world.ask(c.OpenSession(CLIENT, "again", "job", over=SessionId(10**9)))
-    assert [(line.hold, line.group) for line in opened.holds] == [(run.holds[0], id_of("A")), (run.holds[2], id_of("C"))]
+    assert [(line.hold, line.group) for line in opened.holds] == [
+        (run.holds[0], id_of("A")),
+        (run.holds[2], id_of("C")),
+    ]
     world.sequences[opened.session] = 0
     world.refused(c.Unpin(run.holds[0]), "UnknownHold")
     world.do(c.Unpin(run.holds[0]), opened.session)

@@ -7,10 +7,17 @@ from typing import Any
 import pytest
 
 from pinfold.core import commands as c
-from pinfold.core.answers import KeptAlive, Refused, Released, SessionClosed, SessionOpened, SessionTaken
+from pinfold.core.answers import (
+    KeptAlive,
+    Refused,
+    Released,
+    SessionClosed,
+    SessionOpened,
+    SessionTaken,
+)
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import HoldKind, Peer, State
-from tests.directory_world import CLIENT, N1, World, id_of
+from tests.support.directory_harness import CLIENT, N1, World, id_of
 
 
 @pytest.fixture
@@ -25,7 +32,9 @@ def opened(world: World, client: str, **how: Any) -> SessionOpened:
     return answer
 
 
-def test_an_engine_that_comes_back_ends_its_former_life_and_is_told_what_it_holds(world: World) -> None:
+def test_an_engine_that_comes_back_ends_its_former_life_and_is_told_what_it_holds(
+    world: World,
+) -> None:
     world.put("A")
     first = opened(world, CLIENT).session
     late = world.command(c.Drain(N1), first, 2)
@@ -37,13 +46,17 @@ def test_an_engine_that_comes_back_ends_its_former_life_and_is_told_what_it_hold
     assert world.changes_nothing(asked).reply[0].message.answer == SessionTaken(first)
     second = world.ask(evolve(asked, over=first))
     assert second.session > first
-    lines = {line.hold: (line.kind, line.group) for line in second.holds if line.copy != writing.copy}
+    lines = {
+        line.hold: (line.kind, line.group) for line in second.holds if line.copy != writing.copy
+    }
     assert lines == {pin: (HoldKind.PIN, id_of("A")), ref: (HoldKind.REF, id_of("A"))}
     assert world.is_in("B", State.EVICTING), "nobody is there to write it"
     refused = world.changes_nothing(late).reply[0].message.answer
     assert refused.refusal.reason == "SessionEnded"
     assert not world.state.nodes[N1].draining
-    assert world.changes_nothing(c.OpenSession(CLIENT, "late", "job")).reply[0].message.answer == SessionTaken(second.session)
+    assert world.changes_nothing(c.OpenSession(CLIENT, "late", "job")).reply[
+        0
+    ].message.answer == SessionTaken(second.session)
     answer = world.send(c.Command(engine, second.session, 1, 1, c.Unpin(pin))).answer
     assert isinstance(answer, Released)
 
@@ -51,7 +64,9 @@ def test_an_engine_that_comes_back_ends_its_former_life_and_is_told_what_it_hold
 def test_each_session_of_a_name_hears_of_a_loss(world: World) -> None:
     """Two lives of one engine may both count a hold as theirs."""
     copy = world.put("A")
-    clients = {name: opened(world, name, join=True).session for name in (CLIENT, "client/2", "client/3")}
+    clients = {
+        name: opened(world, name, join=True).session for name in (CLIENT, "client/2", "client/3")
+    }
     pin = world.pin("A", clients[CLIENT])
     world.lost(copy)
     late = opened(world, "client/4", join=True).session
@@ -70,8 +85,13 @@ def test_ten_shells_join_an_engine_and_each_has_a_hold_of_its_own(world: World) 
     world.put("A")
     engine = opened(world, CLIENT, lease_ms=1_000).session
     mine = world.pin("A", engine)
-    shells = [(Peer(f"client/{n}"), opened(world, f"client/{n}", join=True).session) for n in range(10)]
-    holds = [world.send(c.Command(client, session, 1, 1, c.Pin(id_of("A")))).answer.hold for client, session in shells]
+    shells = [
+        (Peer(f"client/{n}"), opened(world, f"client/{n}", join=True).session) for n in range(10)
+    ]
+    holds = [
+        world.send(c.Command(client, session, 1, 1, c.Pin(id_of("A")))).answer.hold
+        for client, session in shells
+    ]
     assert len({mine, *holds}) == 11
     assert isinstance(world.ask(c.KeepAlive(CLIENT, "k", engine)), KeptAlive)
     world.advance(2_000, alive=False)
@@ -81,7 +101,9 @@ def test_ten_shells_join_an_engine_and_each_has_a_hold_of_its_own(world: World) 
     assert isinstance(world.send(c.Command(client, session, 2, 2, c.Unpin(mine))).answer, Released)
     assert world.ask(c.CloseSession(client, "own", session)) == SessionClosed(session, 1)
     client, session = shells[1]
-    assert world.ask(c.CloseSession(client, "all", session, everything=True)) == SessionClosed(session, 9)
+    assert world.ask(c.CloseSession(client, "all", session, everything=True)) == SessionClosed(
+        session, 9
+    )
     assert len(world.state.sessions) == 9
 
 
@@ -89,7 +111,9 @@ def test_whoever_joins_is_told_only_of_holds_that_nobody_else_will_give_back(wor
     world.put("A")
     opened(world, CLIENT, lease_ms=60_000)
     shell = Peer("client/shell")
-    pin = c.Command(shell, opened(world, shell, join=True, lease_ms=1_000).session, 1, 1, c.Pin(id_of("A")))
+    pin = c.Command(
+        shell, opened(world, shell, join=True, lease_ms=1_000).session, 1, 1, c.Pin(id_of("A"))
+    )
     hold = world.send(pin).answer.hold
     assert opened(world, "client/x", join=True).holds == ()
     world.advance(1_100, alive=False)

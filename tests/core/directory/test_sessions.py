@@ -17,7 +17,7 @@ from pinfold.core.answers import (
     SessionOpened,
 )
 from pinfold.core.ids import NO_COPY, HoldId, SessionId, State
-from tests.directory_world import CLIENT, N1, World, id_of, spec_of
+from tests.support.directory_harness import CLIENT, N1, World, id_of, spec_of
 
 
 @pytest.fixture
@@ -33,7 +33,7 @@ def only_answer(world: World, command: c.Command) -> Answered:
     return answered
 
 
-# ---- repetition ----------------------------------------------------------------------------------------------
+# ---- repetition
 
 
 def test_a_repeated_command_has_the_same_answer_and_no_second_effect(world: World) -> None:
@@ -56,7 +56,9 @@ def test_the_answer_is_replayed_after_a_restart_byte_for_byte(world: World) -> N
     assert len(world.state.groups) == 1
 
 
-def test_a_refusal_that_used_its_number_is_replayed_too_though_it_would_succeed_by_now(world: World) -> None:
+def test_a_refusal_that_used_its_number_is_replayed_too_though_it_would_succeed_by_now(
+    world: World,
+) -> None:
     command = world.command(c.Pin(id_of("A")), world.open())
     first = world.send(command)
     assert isinstance(first.answer, Refused)
@@ -65,7 +67,9 @@ def test_a_refusal_that_used_its_number_is_replayed_too_though_it_would_succeed_
 
 
 def test_late_duplicates_of_any_age_never_run_twice(world: World) -> None:
-    """Window 2 was once enough to run one twice: the answer that was dropped came back as a new command (why 14)."""
+    """Window 2 was once enough to run one twice: the answer that was dropped came back as a new
+    command (why 14).
+    """
     world = World(window=2)
     world.put("A")
     sent = []
@@ -75,7 +79,9 @@ def test_late_duplicates_of_any_age_never_run_twice(world: World) -> None:
         sent.append(command)
     live = len(world.state.holds)
     for command in sent[:-1]:
-        assert world.changes_nothing(command).reply == (), "acknowledged: nobody waits for this answer any more"
+        assert world.changes_nothing(command).reply == (), (
+            "acknowledged: nobody waits for this answer any more"
+        )
     only_answer(world, sent[-1])
     world.restart()
     for command in sent[:-1]:
@@ -93,11 +99,13 @@ def test_answers_below_low_are_dropped_and_the_newest_is_always_kept(world: Worl
     assert world.state.progress[world.session] == (6, 5)
 
 
-# ---- order ---------------------------------------------------------------------------------------------------
+# ---- order
 
 
 def test_a_number_too_early_is_refused_and_stays_unused(world: World) -> None:
-    """ReleaseRequest overtakes the Pin it is to release: a hold that nobody would ever release (why 13)."""
+    """ReleaseRequest overtakes the Pin it is to release: a hold that nobody would ever release (why
+    13).
+    """
     world.put("A")
     pin = world.command(c.Pin(id_of("A"), request="r"))
     release = world.command(c.ReleaseRequest("r"), sequence=pin.sequence + 1, low=pin.sequence)
@@ -122,7 +130,9 @@ def test_a_number_beyond_the_window_is_refused_and_stays_unused() -> None:
     assert (refused.refusal.reason, refused.refusal.check) == ("WindowFull", "window")
     assert refused.refusal.retry_after_ms == world.config.retry_after_ms
     answered = world.send(world.command(c.ReleaseRequest("r"), sequence=low + 3, low=low + 1))
-    assert not isinstance(answered.answer, Refused), "one answer was acknowledged: the same number fits now"
+    assert not isinstance(answered.answer, Refused), (
+        "one answer was acknowledged: the same number fits now"
+    )
 
 
 @pytest.mark.parametrize("low", [0, 4])
@@ -144,10 +154,12 @@ def test_sessions_have_their_own_numbers(world: World) -> None:
     assert two.hold == HoldId(other, 1, 0)
 
 
-# ---- Cancel --------------------------------------------------------------------------------------------------
+# ---- Cancel
 
 
-def test_cancel_of_an_unused_number_makes_sure_that_nothing_ever_happens_under_it(world: World) -> None:
+def test_cancel_of_an_unused_number_makes_sure_that_nothing_ever_happens_under_it(
+    world: World,
+) -> None:
     world.put("A")
     late = world.command(c.Pin(id_of("A")))
     cancelled = world.send(world.command(c.Cancel(), sequence=late.sequence))
@@ -173,7 +185,7 @@ def test_cancel_waits_for_its_turn_like_any_command(world: World) -> None:
     assert refused.refusal.reason == "Early"
 
 
-# ---- batches -------------------------------------------------------------------------------------------------
+# ---- batches
 
 
 def test_a_batch_is_one_number_one_commit_and_one_answer_per_item(world: World) -> None:
@@ -203,12 +215,16 @@ def test_hold_ordinals_of_a_batch_rise_over_the_whole_batch(world: World) -> Non
     world.put("B")
     run = (id_of("A"), id_of("B"), id_of("none"))
     answer = world.do(c.Batch((c.PinPrefix(run), c.Pin(id_of("A")), c.PinPrefix(run))))
-    holds = [hold for item in answer.items for hold in getattr(item, "holds", (getattr(item, "hold", None),))]
+    holds = [
+        hold
+        for item in answer.items
+        for hold in getattr(item, "holds", (getattr(item, "hold", None),))
+    ]
     assert [hold.ordinal for hold in holds] == [0, 1, 3, 4, 5]
     assert world.state.holding == {world.session: 5}
 
 
-# ---- leases --------------------------------------------------------------------------------------------------
+# ---- leases
 
 
 def test_an_expired_session_lets_go_of_everything_and_answers_session_ended(world: World) -> None:
@@ -246,7 +262,9 @@ def test_a_session_id_is_never_used_again(world: World) -> None:
 
 @pytest.mark.parametrize("by", ["command", "keepalive", "door refusal"])
 def test_whatever_a_session_says_in_time_renews_its_lease(world: World, by: str) -> None:
-    """A command that arrives before the Tick renews, even when its own lease has run out meanwhile (rule 10)."""
+    """A command that arrives before the Tick renews, even when its own lease has run out meanwhile
+    (rule 10).
+    """
     session = world.open(lease_ms=1_000)
     world.advance(800, alive=False)
     if by == "command":
@@ -269,7 +287,7 @@ def test_input_that_came_before_the_tick_saves_a_session_whose_time_was_over(wor
     assert session in world.state.sessions
 
 
-# ---- opening and resuming ------------------------------------------------------------------------------------
+# ---- opening and resuming
 
 
 def test_the_same_token_opens_the_same_session(world: World) -> None:
@@ -297,7 +315,9 @@ def test_a_name_is_free_again_after_its_session_has_ended(world: World) -> None:
         (c.OpenSession(CLIENT, "t", "n" * 513), "name_chars_max"),
     ],
 )
-def test_a_session_with_a_senseless_lease_or_name_is_refused(world: World, event: c.OpenSession, check: str) -> None:
+def test_a_session_with_a_senseless_lease_or_name_is_refused(
+    world: World, event: c.OpenSession, check: str
+) -> None:
     answer = world.ask(event)
     assert isinstance(answer, Refused)
     assert (answer.refusal.reason, answer.refusal.check) == ("BadRequest", check)
@@ -310,7 +330,9 @@ def test_a_command_of_a_session_that_never_was_is_refused(world: World) -> None:
     assert refused.refusal.reason == "SessionEnded"
 
 
-def test_the_directory_wakes_for_the_end_of_a_new_session_and_of_a_resumed_one(world: World) -> None:
+def test_the_directory_wakes_for_the_end_of_a_new_session_and_of_a_resumed_one(
+    world: World,
+) -> None:
     """With nothing else due nobody would end it: HOLD-2 hangs on this alarm."""
     world.tick()
     due = world.config.session_lease_ms_min

@@ -1,4 +1,6 @@
-"""Remote stores (rule 8): a steward frees their objects and scans them; what counts, and what is garbage."""
+"""Remote stores (rule 8): a steward frees their objects and scans them; what counts, and what is
+garbage.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +10,7 @@ from pinfold.core import commands as c
 from pinfold.core import orders, reports
 from pinfold.core.answers import Created
 from pinfold.core.ids import CopyId, NodeName, Reason, Role, State
-from tests.directory_world import N1, N2, STORE, World, id_of, spec_of
+from tests.support.directory_harness import N1, N2, STORE, World, id_of, spec_of
 
 
 @pytest.fixture
@@ -23,9 +25,13 @@ def remote() -> World:
     return world
 
 
-def scan(world: World, *objects: CopyId, node: NodeName = N1, term: int = 0, number: int = 0) -> None:
+def scan(
+    world: World, *objects: CopyId, node: NodeName = N1, term: int = 0, number: int = 0
+) -> None:
     last = world.state.scans[STORE]
-    fact = reports.StoreScanned(STORE, term or world.state.meta.term, number or last.number, objects)
+    fact = reports.StoreScanned(
+        STORE, term or world.state.meta.term, number or last.number, objects
+    )
     world.report(node, fact)
 
 
@@ -55,7 +61,10 @@ def test_a_list_in_parts_counts_when_all_have_come(remote: World) -> None:
     last, stray = remote.state.scans[STORE], CopyId(0, 2, 0)
     for part, objects in ((1, (stray,)), (1, (stray,)), (0, (stored(remote),))):
         assert remote.counter("garbage_objects") == 0
-        remote.report(N1, reports.StoreScanned(STORE, remote.state.meta.term, last.number, objects, (), part, 2))
+        remote.report(
+            N1,
+            reports.StoreScanned(STORE, remote.state.meta.term, last.number, objects, (), part, 2),
+        )
     assert remote.counter("garbage_objects") == 1
     assert len(remote.orders(orders.Scan)[-1].sought) == 0, "nothing is missing"
 
@@ -77,7 +86,9 @@ def test_a_list_of_as_many_objects_as_a_scan_may_have_counts_and_a_longer_one_do
     assert (world.counter("stale_scans"), world.counter("garbage_objects")) == (1, 2)
 
 
-def test_a_freed_object_that_is_missing_has_gone_also_if_nothing_was_ordered_since_the_start(remote: World) -> None:
+def test_a_freed_object_that_is_missing_has_gone_also_if_nothing_was_ordered_since_the_start(
+    remote: World,
+) -> None:
     copy = stored(remote)
     remote.do(c.Evict(id_of("A")))
     assert remote.role(copy) is Role.FREEING
@@ -93,7 +104,9 @@ def test_a_freed_object_that_is_missing_has_gone_also_if_nothing_was_ordered_sin
 
 
 def test_an_object_that_is_younger_than_the_scan_is_not_touched(remote: World) -> None:
-    """A write that began after the scan: its record may not be in our hands yet, or already gone."""
+    """A write that began after the scan: its record may not be in our hands yet, or already
+    gone.
+    """
     number, revision = remote.state.scans[STORE].number, remote.state.scans[STORE].revision
     remote.put("B")
     young = CopyId(0, revision + 1, 0)
@@ -117,14 +130,18 @@ def test_an_object_that_is_missing_is_looked_for_by_name_before_it_is_lost(remot
     scan(remote, copy)
     assert remote.role(copy) is Role.AUTHORITATIVE
     remote.advance(5_500)
-    assert remote.orders(orders.Scan)[-1] == orders.Scan(STORE, page=1), "found: nothing is left to look for"
+    assert remote.orders(orders.Scan)[-1] == orders.Scan(STORE, page=1), (
+        "found: nothing is left to look for"
+    )
     scan(remote)
     assert remote.role(copy) is Role.AUTHORITATIVE
     scan(remote)
     assert remote.group("A").reason is Reason.LOST
 
 
-def test_an_object_that_was_stored_after_the_scan_was_ordered_is_not_lost_by_it(remote: World) -> None:
+def test_an_object_that_was_stored_after_the_scan_was_ordered_is_not_lost_by_it(
+    remote: World,
+) -> None:
     remote.put("B")
     later = remote.moved("B", STORE)
     scan(remote, stored(remote))
@@ -144,9 +161,12 @@ def test_a_freed_object_that_is_missing_from_a_scan_has_gone(remote: World) -> N
 
 
 @pytest.mark.parametrize("late", ["number", "term", "node", "second", "store"])
-def test_a_scan_that_is_not_the_one_ordered_last_counts_for_nothing(remote: World, late: str) -> None:
-    """The same number means another order in another term or at another steward: a listing of before must not be read as one
-    of after."""
+def test_a_scan_that_is_not_the_one_ordered_last_counts_for_nothing(
+    remote: World, late: str
+) -> None:
+    """The same number means another order in another term or at another steward: a listing of
+    before must not be read as one of after.
+    """
     copy = stored(remote)
     if late == "number":
         scan(remote, number=remote.state.scans[STORE].number - 1)
@@ -189,7 +209,9 @@ def test_another_steward_takes_over_when_the_first_lapses(remote: World) -> None
 
 
 @pytest.mark.parametrize("held", [False, True])
-def test_what_a_store_has_not_given_for_long_is_lost_when_it_is_wanted_and_not_held(held: bool) -> None:
+def test_what_a_store_has_not_given_for_long_is_lost_when_it_is_wanted_and_not_held(
+    held: bool,
+) -> None:
     world = World(N1, N2, stores=10, unreadable_limit_ms=2_000)
     for name in "ABC":
         world.put(name)
@@ -219,7 +241,9 @@ def test_what_a_store_has_not_given_for_long_is_lost_when_it_is_wanted_and_not_h
         assert isinstance(world.do(c.Create(spec_of("A"))), Created)
 
 
-def test_what_lies_in_a_store_that_no_node_reaches_any_more_is_lost_when_it_is_wanted_for_long() -> None:
+def test_what_lies_in_a_store_that_no_node_reaches_any_more_is_lost_when_it_is_wanted_for_long() -> (
+    None
+):
     world = World(N1, stores=10, unreadable_limit_ms=2_000)
     for name in "AB":
         world.put(name)
@@ -263,7 +287,9 @@ def test_a_node_that_reaches_no_store_keeps_to_its_marks_though_others_spill() -
 def test_slow_scan_is_awaited_and_counts(remote: World) -> None:
     note, term = remote.state.scans[STORE], remote.state.meta.term
     for _ in range(20):
-        remote.step(reports.Heartbeat(N1, remote.incarnation(N1), term, note.number, listing=(STORE,)))
+        remote.step(
+            reports.Heartbeat(N1, remote.incarnation(N1), term, note.number, listing=(STORE,))
+        )
         remote.advance(1_000)
     scan(remote, stored(remote), number=note.number)
     assert remote.counter("stale_scans") == 0
@@ -271,7 +297,10 @@ def test_slow_scan_is_awaited_and_counts(remote: World) -> None:
 
 def page(world: World, number: int, *objects: CopyId, more: bool = True) -> None:
     order = world.state.scans[STORE].number
-    world.report(N1, reports.StoreScanned(STORE, world.state.meta.term, order, objects, page=number, more=more))
+    world.report(
+        N1,
+        reports.StoreScanned(STORE, world.state.meta.term, order, objects, page=number, more=more),
+    )
 
 
 @pytest.mark.parametrize("on_page", [1, 2, None])

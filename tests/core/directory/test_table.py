@@ -1,4 +1,6 @@
-"""The one table: every cell is a row or a refusal, and the ledger does what a second machine made from it says."""
+"""The one table: every cell is a row or a refusal, and the ledger does what a second machine made
+from it says.
+"""
 
 from __future__ import annotations
 
@@ -12,20 +14,43 @@ import pytest
 
 from pinfold import lifecycle
 from pinfold.core import effects
-from pinfold.core.directory import Directory, ledger, rows
-from pinfold.core.directory.rows import NOWHERE
-from pinfold.core.directory.state import Copy, DirectoryConfig, DirectoryState, Group, GroupRecord, Meta, Node
-from pinfold.core.directory.table import ANSWERS, MOVING, READABLE, REFUSES, ROWS, TABLE, Check, On, Row, find, word_of
-from pinfold.core.directory.turn import Turn
+from pinfold.core.directory import Directory
+from pinfold.core.directory.context import Turn
+from pinfold.core.directory.records import ledger, transitions
+from pinfold.core.directory.records.table import (
+    ANSWERS,
+    MOVING,
+    READABLE,
+    REFUSES,
+    ROWS,
+    TABLE,
+    Check,
+    On,
+    Row,
+    find,
+    word_of,
+)
+from pinfold.core.directory.records.transitions import NOWHERE
+from pinfold.core.directory.state import (
+    Copy,
+    DirectoryConfig,
+    DirectoryState,
+    Group,
+    GroupRecord,
+    Meta,
+    Node,
+)
 from pinfold.core.errors import REFUSALS, InvariantViolation
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import Peer, Role, State
-from tests import oracle
-from tests.oracle import ELSE, HERE, NOW, REVISION, SETTERS, SPARE, Case, Oracle
+from tests.support import oracle
+from tests.support.oracle import ELSE, HERE, NOW, REVISION, SETTERS, SPARE, Case, Oracle
 
 
 def state_of(case: Case) -> DirectoryState:
-    """A directory that has the case's record: the copy concerned and, where the numbers say so, others."""
+    """A directory that has the case's record: the copy concerned and, where the numbers say so,
+    others.
+    """
     group = case.g()
     copies = [case.c()]
     wanted = (case.known.get("authority"), case.known.get("promote"), case.group["target"])
@@ -43,7 +68,9 @@ def state_of(case: Case) -> DirectoryState:
 
 
 def happens(case: Case, on: On) -> tuple[str, State]:
-    """What the real ledger does: `(refusal, state after)`. A refusal leaves everything as it was."""
+    """What the real ledger does: `(refusal, state after)`. A refusal leaves everything as it
+    was.
+    """
     state = state_of(case)
     before = state.copy()
     turn = Turn(state, DirectoryConfig(), NOW, revision=REVISION - 1)
@@ -64,7 +91,7 @@ def test_a_body_that_ends_where_the_table_does_not_say_so_is_a_violation() -> No
     row = next(row for row in ROWS if row.on is On.PIN and row.state is State.LOCAL)
     case = oracle.blank(row, Role.AUTHORITATIVE)
 
-    def strays(g: Group, c: Copy, k: rows.Known) -> tuple[Group, Copy | None]:
+    def strays(g: Group, c: Copy, k: transitions.Known) -> tuple[Group, Copy | None]:
         return evolve(g, state=State.EVICTED), c
 
     wrong = Row(row.state, row.on, row.role, row.to, row.checks, strays, row.others, row.effects)
@@ -74,19 +101,25 @@ def test_a_body_that_ends_where_the_table_does_not_say_so_is_a_violation() -> No
     assert broken.value.invariant == "EPOCH-1"
 
 
-# ---- the table itself ----------------------------------------------------------------------------------------
+# ---- the table itself
 
 
 @pytest.mark.parametrize("state", State, ids=lambda state: state.name)
 @pytest.mark.parametrize("on", On, ids=lambda on: on.name)
 def test_every_cell_is_a_row_or_a_refusal_with_a_known_word(state: State, on: On) -> None:
     if on in REFUSES[state]:
-        assert [role for role in Role if (state, on, role) in TABLE] == [], "a word for what is legal"
+        assert [role for role in Role if (state, on, role) in TABLE] == [], (
+            "a word for what is legal"
+        )
     assert word_of(state, on) in {**REFUSALS, **ANSWERS}
 
 
 def test_no_two_rows_claim_one_cell() -> None:
-    cells = [(row.state, row.on, role) for row in ROWS for role in (Role if row.role is None else (row.role,))]
+    cells = [
+        (row.state, row.on, role)
+        for row in ROWS
+        for role in (Role if row.role is None else (row.role,))
+    ]
     assert len(cells) == len(set(cells))
     assert set(cells) == set(TABLE)
 
@@ -113,22 +146,43 @@ def test_a_copy_that_is_not_the_target_is_looked_up_as_a_replica_in_the_making()
 
 
 def test_row_functions_have_a_fixed_shape_and_see_no_list() -> None:
-    tree = ast.parse(Path(inspect.getsourcefile(rows) or "").read_text())
-    loops = (ast.For, ast.While, ast.ListComp, ast.SetComp, ast.DictComp, ast.GeneratorExp, ast.Subscript)
+    tree = ast.parse(Path(inspect.getsourcefile(transitions) or "").read_text())
+    loops = (
+        ast.For,
+        ast.While,
+        ast.ListComp,
+        ast.SetComp,
+        ast.DictComp,
+        ast.GeneratorExp,
+        ast.Subscript,
+    )
     functions = {row.body for row in ROWS} | {row.others for row in ROWS if row.others}
     functions |= {check.says for row in ROWS for check in row.checks}
     for function in functions:
-        assert function.__module__ == rows.__name__
-        wanted = ["g", "c", "o", "held", "k"] if function.__name__.endswith(("_others", "_retires")) else ["g", "c", "k"]
+        assert function.__module__ == transitions.__name__
+        wanted = (
+            ["g", "c", "o", "held", "k"]
+            if function.__name__.endswith(("_others", "_retires"))
+            else ["g", "c", "k"]
+        )
         assert list(inspect.signature(function).parameters) == wanted
         body = ast.parse(textwrap.dedent(inspect.getsource(function))).body[0]
         assert isinstance(body, ast.FunctionDef)
-        assert not [node for line in body.body for node in ast.walk(line) if isinstance(node, loops)], function.__name__
-    imported = [alias.name for node in ast.walk(tree) if isinstance(node, ast.ImportFrom) for alias in node.names]
+        assert not [
+            node for line in body.body for node in ast.walk(line) if isinstance(node, loops)
+        ], function.__name__
+    imported = [
+        alias.name
+        for node in ast.walk(tree)
+        if isinstance(node, ast.ImportFrom)
+        for alias in node.names
+    ]
     assert "DirectoryState" not in imported
 
 
-def test_a_body_that_ends_where_the_table_does_not_say_is_a_bug_and_not_a_refusal(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_body_that_ends_where_the_table_does_not_say_is_a_bug_and_not_a_refusal(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     row = TABLE[(State.WRITING, On.SEALED, Role.INCOMING)]
     wrong = Row(row.state, row.on, row.role, (State.REMOTE,), row.checks, row.body)
     monkeypatch.setitem(TABLE, (row.state, row.on, Role.INCOMING), wrong)
@@ -136,15 +190,20 @@ def test_a_body_that_ends_where_the_table_does_not_say_is_a_bug_and_not_a_refusa
         happens(oracle.blank(row, Role.INCOMING), On.SEALED)
 
 
-# ---- the full product ----------------------------------------------------------------------------------------
+# ---- the full product
 
 
 def test_the_ledger_agrees_with_the_second_machine_on_every_row_check_and_end() -> None:
-    """State x event x what each check says x what decides the end. Afterwards every check has said both, in every row that
-    asks it, and every state that a row may end in has been reached: the table promises nothing that can't happen."""
+    """State x event x what each check says x what decides the end.
+
+    Afterwards every check has said both, in every row that asks it, and every state that a row may
+    end in has been reached: the table promises nothing that can't happen.
+    """
     second = Oracle()
     tried = 0
-    said: dict[tuple[str, str], set[bool]] = {(row.name, check.name): set() for row in ROWS for check in row.checks}
+    said: dict[tuple[str, str], set[bool]] = {
+        (row.name, check.name): set() for row in ROWS for check in row.checks
+    }
     ended: dict[str, set[State]] = {row.name: set() for row in ROWS}
     for row in ROWS:
         for case, role, says in oracle.cases(row):
@@ -156,17 +215,31 @@ def test_the_ledger_agrees_with_the_second_machine_on_every_row_check_and_end() 
             if not wanted[0]:
                 ended[row.name].add(wanted[1])
     assert tried > 2_000
-    assert [key for key, both in said.items() if both != {True, False} and key not in ONE_SIDED] == []
-    assert {row.name: set(row.to) - ended[row.name] for row in ROWS if set(row.to) - ended[row.name]} == {}
+    assert [
+        key for key, both in said.items() if both != {True, False} and key not in ONE_SIDED
+    ] == []
+    assert {
+        row.name: set(row.to) - ended[row.name] for row in ROWS if set(row.to) - ended[row.name]
+    } == {}
 
 
 ONE_SIDED = {
-    *((f"{state.name}/{on.name}/REPLICA", "is_incoming") for state in READABLE for on in (On.COPY_DONE, On.ENDED)),
-    *((f"{state.name}/{on.name}/INCOMING", "is_target") for state in MOVING for on in (On.COPY_DONE, On.ENDED)),
+    *(
+        (f"{state.name}/{on.name}/REPLICA", "is_incoming")
+        for state in READABLE
+        for on in (On.COPY_DONE, On.ENDED)
+    ),
+    *(
+        (f"{state.name}/{on.name}/INCOMING", "is_target")
+        for state in MOVING
+        for on in (On.COPY_DONE, On.ENDED)
+    ),
     ("WRITING/ENDED/INCOMING", "is_target"),
 }
-"""What `find` has answered already by looking the row up: of the two rows for an INCOMING copy, one is for the target. The
-checks say it all the same, so that each row is true by itself. The tests below come as another role, or as another target."""
+"""What `find` has answered already by looking the row up: of the two rows for an INCOMING copy, one
+is for the target. The checks say it all the same, so that each row is true by itself. The tests
+below come as another role, or as another target.
+"""
 
 
 def test_a_late_report_about_a_replica_that_is_there_already_is_stale() -> None:
@@ -196,8 +269,9 @@ def test_what_has_no_row_is_refused_by_both_machines() -> None:
                 if (state, on, role) in TABLE:
                     continue
                 assert second.verdict(state, on, role, {}, state) == ("no row", state)
-                # INCOMING that is the target, so that COPY_DONE and ENDED are looked up under that role
-                row = Row(state, on, role, (state,), (), rows.unchanged)
+                # INCOMING that is the target, so that COPY_DONE and ENDED are looked up under that
+                # role
+                row = Row(state, on, role, (state,), (), transitions.unchanged)
                 case = oracle.blank(row, role)
                 case.copy["role"] = role
                 if role is Role.INCOMING:
@@ -221,14 +295,22 @@ def test_an_event_without_a_copy_concerned_finds_the_rows_for_any_role() -> None
 
 def test_the_product_catches_a_check_that_was_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
     row = TABLE[(State.LOCAL, On.EVICT, Role.FREEING)]
-    weak = Row(row.state, row.on, row.role, row.to, tuple(g for g in row.checks if g.name != "unpinned"), row.body, row.others)
+    weak = Row(
+        row.state,
+        row.on,
+        row.role,
+        row.to,
+        tuple(g for g in row.checks if g.name != "unpinned"),
+        row.body,
+        row.others,
+    )
     for role in Role:
         monkeypatch.setitem(TABLE, (row.state, row.on, role), weak)
     with pytest.raises(AssertionError):
         test_the_ledger_agrees_with_the_second_machine_on_every_row_check_and_end()
 
 
-# ---- the document --------------------------------------------------------------------------------------------
+# ---- the document
 
 
 def test_the_lifecycle_document_is_what_the_table_says() -> None:
@@ -247,7 +329,9 @@ def test_the_document_names_every_row_check_state_and_effect() -> None:
 
 def test_the_diagram_has_each_change_of_state_and_no_other() -> None:
     drawn = {line.strip().partition(":")[0] for line in lifecycle.diagram().splitlines()[2:-1]}
-    assert drawn == {f"{row.state.name} --> {to.name}" for row in ROWS for to in row.to if to is not row.state}
+    assert drawn == {
+        f"{row.state.name} --> {to.name}" for row in ROWS for to in row.to if to is not row.state
+    }
 
 
 def test_a_check_is_shown_by_the_expression_that_it_is() -> None:

@@ -1,4 +1,6 @@
-"""A caller that may know of one tenant's groups: others are not there for it, however it asks, and its sessions are its own."""
+"""A caller that may know of one tenant's groups: others are not there for it, however it asks, and
+its sessions are its own.
+"""
 
 import re
 from collections.abc import Callable
@@ -11,7 +13,7 @@ from pinfold.core.answers import Created, Explained, Refused, SessionOpened, Ses
 from pinfold.core.events import ForTenant
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import NO_COPY, GroupId, Peer, SessionId
-from tests.directory_world import CLIENT, N1, N2, World, id_of, spec_of
+from tests.support.directory_harness import CLIENT, N1, N2, World, id_of, spec_of
 
 STRANGER = Peer("client/stranger")
 MINE = "t"
@@ -19,7 +21,10 @@ MINE = "t"
 
 
 class TwoTenants(World):
-    """A has been put by tenant `t`. `said` is what a caller of another tenant, or of the same, is answered."""
+    """A has been put by tenant `t`.
+
+    `said` is what a caller of another tenant, or of the same, is answered.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -72,7 +77,9 @@ QUERIES: dict[str, Callable[[GroupId], Any]] = {
 
 
 @pytest.mark.parametrize("body", BODIES)
-def test_a_command_on_another_tenant_s_group_is_answered_as_one_on_none(world: TwoTenants, body: str) -> None:
+def test_a_command_on_another_tenant_s_group_is_answered_as_one_on_none(
+    world: TwoTenants, body: str
+) -> None:
     before = world.state.copy()
     there, nowhere = id_of("A"), id_of("never put")
     answers = [same_words(world.does(BODIES[body](group)), group) for group in (there, nowhere)]
@@ -82,9 +89,13 @@ def test_a_command_on_another_tenant_s_group_is_answered_as_one_on_none(world: T
 
 
 @pytest.mark.parametrize("query", QUERIES)
-def test_a_question_about_another_tenant_s_group_is_answered_as_one_about_none(world: TwoTenants, query: str) -> None:
+def test_a_question_about_another_tenant_s_group_is_answered_as_one_about_none(
+    world: TwoTenants, query: str
+) -> None:
     there, nowhere = id_of("A"), id_of("never put")
-    answers = [same_words(world.said("x", QUERIES[query](group)), group) for group in (there, nowhere)]
+    answers = [
+        same_words(world.said("x", QUERIES[query](group)), group) for group in (there, nowhere)
+    ]
     assert answers[0] == answers[1]
     assert same_words(world.said(MINE, QUERIES[query](there)), there) != answers[0]
 
@@ -115,7 +126,9 @@ def test_a_session_s_name_is_its_tenant_s_own(world: TwoTenants) -> None:
     assert world.theirs in world.state.sessions, "and the other tenant's goes on"
 
 
-def test_whoever_has_one_tenant_s_key_drains_no_node_and_asks_for_nobody_else_s_session(world: TwoTenants) -> None:
+def test_whoever_has_one_tenant_s_key_drains_no_node_and_asks_for_nobody_else_s_session(
+    world: TwoTenants,
+) -> None:
     assert world.does(c.Drain(N1)).refusal.reason == "Forbidden"
     assert not world.state.nodes[N1].draining
     ask = c.Explain(STRANGER, "q", world.session, c.Ref(id_of("A")))
@@ -130,11 +143,15 @@ def test_a_status_names_nobody_else_s_guards(world: TwoTenants) -> None:
     assert [line.stuck for line in world.ask(ask).nodes] == [("guard 1 of client/a",), ()]
 
 
-def test_a_dry_run_uses_no_write_bandwidth_and_an_older_client_gets_a_reason_that_it_retries() -> None:
+def test_a_dry_run_uses_no_write_bandwidth_and_an_older_client_gets_a_reason_that_it_retries() -> (
+    None
+):
     world = World(N1)
     world.do(c.SetLimits("t", write_bytes_per_s=4_096))
     world.tick(100)  # the burst
-    assert world.query(c.Explain(CLIENT, "x", world.session, c.Create(spec_of("X")))).refusal is None
+    assert (
+        world.query(c.Explain(CLIENT, "x", world.session, c.Create(spec_of("X")))).refusal is None
+    )
     world.put("A")
     assert world.refused(c.Create(spec_of("B")), "NoSpace").retry_after_ms == 900
     assert world.refused(c.Create(spec_of("C"), wait=True), "RateLimited").retry_after_ms == 1_900

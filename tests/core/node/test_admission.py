@@ -8,7 +8,16 @@ from hypothesis import strategies as st
 from pinfold.core import orders, reports, requests
 from pinfold.core.effects import CloneInstance
 from pinfold.core.ids import Tier
-from tests.node_world import WRITER, NodeWorld, config_of, copy_id, fetch_of, instances, manifest_of, write_of
+from tests.support.node_harness import (
+    WRITER,
+    NodeWorld,
+    config_of,
+    copy_id,
+    fetch_of,
+    instances,
+    manifest_of,
+    write_of,
+)
 
 NEW = copy_id(5)
 
@@ -34,7 +43,9 @@ def test_a_burst_goes_to_dram():
     for copy in burst:
         world.reserve(copy, "g")
     world.complete_all()
-    assert [instance.tier for copy in burst for instance in instances(world, copy)] == [Tier.DRAM] * 3
+    assert [instance.tier for copy in burst for instance in instances(world, copy)] == [
+        Tier.DRAM
+    ] * 3
 
 
 def test_a_parked_write_is_answered_once():
@@ -61,7 +72,9 @@ def test_a_parked_write_is_refused_when_its_copy_ends(reason):
     else:
         world.step(requests.AbortWrite(WRITER, "abort", NEW))
     world.complete_all()
-    assert [(one.token, one.refusal.reason) for one in world.answers(requests.NodeRefused)] == [(request.token, reason)]
+    assert [(one.token, one.refusal.reason) for one in world.answers(requests.NodeRefused)] == [
+        (request.token, reason)
+    ]
 
 
 def test_failed_demotions_end_the_wait():
@@ -92,7 +105,9 @@ def test_an_order_waits_for_slots_that_moves_have_borrowed():
     assert reports.Sealed(NEW, manifest_of("g")) in world.facts()
 
 
-ACTIONS = st.tuples(st.sampled_from(["put", "put", "put", "complete", "complete", "free"]), st.integers(0, 7))
+ACTIONS = st.tuples(
+    st.sampled_from(["put", "put", "put", "complete", "complete", "free"]), st.integers(0, 7)
+)
 
 
 @given(st.integers(1, 10), st.integers(4, 10), st.lists(ACTIONS, min_size=30))
@@ -103,7 +118,9 @@ def test_every_order_within_capacity_succeeds(dram, ssd, actions):
     for number, (action, pick) in enumerate(actions, 1):
         free = world.node.config.capacity - sum(copy.spec.slots for copy in copies.values())
         if action == "put" and free:
-            start_put(world, copy_id(number), min(free, pick % 4 + 1), Tier.DRAM if pick < 6 else Tier.SSD)
+            start_put(
+                world, copy_id(number), min(free, pick % 4 + 1), Tier.DRAM if pick < 6 else Tier.SSD
+            )
         elif action == "complete" and world.works:
             world.complete(list(world.works.values())[pick % len(world.works)])
         elif action == "free" and copies:

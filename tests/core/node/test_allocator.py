@@ -6,8 +6,18 @@ from hypothesis import strategies as st
 
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.ids import Runs
-from pinfold.core.node.allocator import PAGE_SLOTS, Slots, give, lift, new_slots, page_slots, quarantine, split, take
-from tests.node_world import slots_in
+from pinfold.core.node.allocator import (
+    PAGE_SLOTS,
+    Slots,
+    give,
+    lift,
+    new_slots,
+    page_slots,
+    quarantine,
+    split,
+    take,
+)
+from tests.support.node_harness import slots_in
 
 
 def pages_of(runs, capacity):
@@ -58,7 +68,18 @@ def test_however_large_a_tier_is_its_pages_are_few() -> None:
 
 
 @pytest.mark.parametrize(
-    "back", [((2, 1),), ((0, 1), (0, 1)), ((0, 2), (1, 1)), ((1, 2),), ((4, 1),), ((3, 2),), ((-1, 1),), ((0, 0),), ((1, -1),)]
+    "back",
+    [
+        ((2, 1),),
+        ((0, 1), (0, 1)),
+        ((0, 2), (1, 1)),
+        ((1, 2),),
+        ((4, 1),),
+        ((3, 2),),
+        ((-1, 1),),
+        ((0, 0),),
+        ((1, -1),),
+    ],
 )
 def test_a_slot_that_was_not_taken_is_never_given_back(back: Runs) -> None:
     slots, _ = taken(new_slots(4), 2)
@@ -66,9 +87,13 @@ def test_a_slot_that_was_not_taken_is_never_given_back(back: Runs) -> None:
         give(slots, back)
 
 
-@pytest.mark.parametrize("bad", [((3, 1),), ((0, 1), (3, 1)), ((4, 1),), ((-1, 1),), ((1, 1), (1, 1))])
+@pytest.mark.parametrize(
+    "bad", [((3, 1),), ((0, 1), (3, 1)), ((4, 1),), ((-1, 1),), ((1, 1), (1, 1))]
+)
 def test_only_a_taken_slot_is_quarantined(bad: Runs) -> None:
-    """A free slot that counted as quarantined would be handed out, and counted down again when it is lifted."""
+    """A free slot that counted as quarantined would be handed out, and counted down again when it
+    is lifted.
+    """
     slots, _ = taken(new_slots(4), 3)
     with pytest.raises(InvariantViolation, match="USE-1"):
         quarantine(slots, bad)

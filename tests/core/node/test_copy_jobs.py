@@ -1,4 +1,7 @@
-"""Copy jobs: fetches from nodes and stores, spills to stores. Each ends once, and late work is cleared away."""
+"""Copy jobs: fetches from nodes and stores, spills to stores.
+
+Each ends once, and late work is cleared away.
+"""
 
 from typing import Any
 from unittest.mock import patch
@@ -11,7 +14,7 @@ from pinfold.core.effects import CloneInstance, LoadBlocks, ReleaseInstance, Sto
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import NodeName, Peer, Reason, Tier
 from pinfold.core.reports import CopyDone, CopyFailed, CopyLost, Freed
-from tests.node_world import (
+from tests.support.node_harness import (
     N2,
     NODE2,
     STORE,
@@ -26,7 +29,7 @@ from tests.node_world import (
     manifest_of,
     read_of,
     spec_of,
-)  # fmt: skip
+)
 
 C1, C2, C3, C9 = copy_id(1), copy_id(2), copy_id(3), copy_id(9)
 
@@ -44,11 +47,19 @@ def blocks_of(world: NodeWorld, name: str, *blocks: int) -> requests.Blocks:
     numbers = blocks or ask.blocks
     sums, data = checksums_of(name, 8), tuple(content(name, b) for b in numbers)
     return requests.Blocks(
-        N2, ask.token, C9, numbers, tuple(map(len, data)), "crc32", tuple(sums[b] for b in numbers), Tier.DRAM, data
+        N2,
+        ask.token,
+        C9,
+        numbers,
+        tuple(map(len, data)),
+        "crc32",
+        tuple(sums[b] for b in numbers),
+        Tier.DRAM,
+        data,
     )
 
 
-# ---- fetching ------------------------------------------------------------------------------------------------
+# ---- fetching
 
 
 def test_a_fetch_asks_in_chunks_verifies_and_says_done() -> None:
@@ -66,7 +77,9 @@ def test_a_fetch_asks_in_chunks_verifies_and_says_done() -> None:
     assert world.node.state.jobs == {}
 
 
-def test_the_next_blocks_are_asked_for_while_others_come_but_no_more_than_others_can_wait_for() -> None:
+def test_the_next_blocks_are_asked_for_while_others_come_but_no_more_than_others_can_wait_for() -> (
+    None
+):
     size = len(content("a", 0))
     world = NodeWorld(config_of(fetch_bytes=size, fetches_bytes_max=2 * size))
     world.register()
@@ -100,10 +113,18 @@ def test_late_repeated_and_foreign_blocks_are_dropped(world: NodeWorld) -> None:
     first = blocks_of(world, "a", 0)
     world.step(first)
     world.changes_nothing(first)
-    world.changes_nothing(requests.Blocks(N2, "other", C9, (1,), (0,), "crc32", (0,), Tier.DRAM, (b"",)))
-    world.changes_nothing(requests.Blocks(N2, first.token, C2, (1,), (0,), "crc32", (0,), Tier.DRAM, (b"",)))
-    world.changes_nothing(requests.Blocks(N2, first.token, C9, (7,), (0,), "crc32", (0,), Tier.DRAM, (b"",)))
-    world.changes_nothing(requests.Blocks(N2, first.token, C9, (1,), (0,), "crc32", (), Tier.DRAM, (b"",)))
+    world.changes_nothing(
+        requests.Blocks(N2, "other", C9, (1,), (0,), "crc32", (0,), Tier.DRAM, (b"",))
+    )
+    world.changes_nothing(
+        requests.Blocks(N2, first.token, C2, (1,), (0,), "crc32", (0,), Tier.DRAM, (b"",))
+    )
+    world.changes_nothing(
+        requests.Blocks(N2, first.token, C9, (7,), (0,), "crc32", (0,), Tier.DRAM, (b"",))
+    )
+    world.changes_nothing(
+        requests.Blocks(N2, first.token, C9, (1,), (0,), "crc32", (), Tier.DRAM, (b"",))
+    )
     rest = blocks_of(world, "a", 0, 1)
     world.step(rest)
     assert world.running(StoreBlocks)[-1].blocks == (1,)
@@ -123,9 +144,12 @@ def test_only_missing_blocks_are_asked_for_again(world: NodeWorld) -> None:
 
 
 @pytest.mark.parametrize(
-    ("refusal", "reason"), [("StaleCopy", Reason.FAILED), ("Freeing", Reason.FAILED), ("Corrupt", Reason.CORRUPT)]
+    ("refusal", "reason"),
+    [("StaleCopy", Reason.FAILED), ("Freeing", Reason.FAILED), ("Corrupt", Reason.CORRUPT)],
 )
-def test_a_final_refusal_of_the_source_ends_the_fetch(world: NodeWorld, refusal: str, reason: Reason) -> None:
+def test_a_final_refusal_of_the_source_ends_the_fetch(
+    world: NodeWorld, refusal: str, reason: Reason
+) -> None:
     world.order(fetch_of("a", C1))
     token = world.messages(requests.Read)[-1].token
     world.step(requests.NodeRefused(N2, token, C9, Refusal(refusal)))
@@ -180,7 +204,8 @@ def test_a_copy_comes_back_from_a_store(world: NodeWorld) -> None:
     world.complete(world.work(CloneInstance))
     assert world.facts()[-1] == CopyDone(C1, manifest_of("a"))
     world.step(read_of(C1, 1))
-    assert world.work(LoadBlocks).blocks == (0, 1)  # the checksums are not known yet: together they must give the manifest
+    # The checksums are not known yet: together they must give the manifest.
+    assert world.work(LoadBlocks).blocks == (0, 1)
     world.complete_all()
     assert world.replies[-1][1].data == (content("a", 1),)
     world.step(read_of(C1, 1))
@@ -193,7 +218,9 @@ def test_the_first_read_of_a_copy_from_a_store_loads_only_its_blocks(world: Node
     world.put(C9, "a")
     world.order(orders.Spill(C2, spec_of("a"), manifest_of("a"), C9, STORE, 5_000))
     world.complete_all()
-    world.order(orders.Fetch(C1, spec_of("a"), manifest_of("a"), C2, STORE, Peer(""), Tier.DRAM, 5_000))
+    world.order(
+        orders.Fetch(C1, spec_of("a"), manifest_of("a"), C2, STORE, Peer(""), Tier.DRAM, 5_000)
+    )
     step, checksums = world.step, world.node.state.copies[C9].checksums
     with patch.object(world, "step", lambda cloned: step(evolve(cloned, checksums=checksums))):
         world.complete(world.work(CloneInstance))
@@ -201,7 +228,7 @@ def test_the_first_read_of_a_copy_from_a_store_loads_only_its_blocks(world: Node
     assert world.work(LoadBlocks).blocks == (1,)
 
 
-# ---- spilling ------------------------------------------------------------------------------------------------
+# ---- spilling
 
 
 def spill_of(name: str = "a", source: Any = C1) -> orders.Spill:
@@ -220,8 +247,12 @@ def test_a_spill_guards_its_source_and_leaves_no_record(world: NodeWorld) -> Non
     assert world.facts()[-1] == Freed(C1)
 
 
-@pytest.mark.parametrize(("source", "name", "reason"), [(C9, "a", Reason.LOST), (C1, "b", Reason.CORRUPT)])
-def test_a_spill_without_its_source_fails(world: NodeWorld, source: Any, name: str, reason: Reason) -> None:
+@pytest.mark.parametrize(
+    ("source", "name", "reason"), [(C9, "a", Reason.LOST), (C1, "b", Reason.CORRUPT)]
+)
+def test_a_spill_without_its_source_fails(
+    world: NodeWorld, source: Any, name: str, reason: Reason
+) -> None:
     world.put(C1, "a")
     world.order(spill_of(name, source))
     assert world.facts()[-1] == CopyFailed(C2, reason)
@@ -243,7 +274,8 @@ def test_a_spill_past_its_deadline_takes_its_late_object_away_again(world: NodeW
     assert C2 not in world.node.state.copies
     assert [key for key in world.bytes if key[0] is Tier.REMOTE_SSD] == []
     world.order(spill_of())
-    assert world.facts().count(CopyFailed(C2, Reason.DEADLINE)) == 3  # told again at each repetition, never tried again
+    # Told again at each repetition, never tried again.
+    assert world.facts().count(CopyFailed(C2, Reason.DEADLINE)) == 3
     assert not world.works
 
 

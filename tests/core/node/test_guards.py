@@ -1,4 +1,6 @@
-"""Guards of processes and peers: who touches bytes keeps them, and only the kernel's or the holder's word ends that."""
+"""Guards of processes and peers: who touches bytes keeps them, and only the kernel's or the
+holder's word ends that.
+"""
 
 import pytest
 
@@ -8,7 +10,7 @@ from pinfold.core.ids import NodeName, Peer, Tier
 from pinfold.core.node.guards import stuck_lines
 from pinfold.core.reports import Freed, Sealed
 from pinfold.settings.sources import load
-from tests.node_world import (
+from tests.support.node_harness import (
     READER,
     WRITER,
     NodeWorld,
@@ -20,7 +22,7 @@ from tests.node_world import (
     read_of,
     slots_in,
     write_of,
-)  # fmt: skip
+)
 
 C1, C2, C3 = copy_id(1), copy_id(2), copy_id(3)
 ENGINE = "process:17/400"
@@ -34,7 +36,9 @@ def world() -> NodeWorld:
     return world
 
 
-def acquire(owner: str = ENGINE, token: str = "g", write: bool = False, stay: bool = False) -> requests.Acquire:
+def acquire(
+    owner: str = ENGINE, token: str = "g", write: bool = False, stay: bool = False
+) -> requests.Acquire:
     return requests.Acquire(READER, token, owner, C1, write, stay)
 
 
@@ -46,7 +50,10 @@ def test_a_guard_says_where_the_bytes_are(world: NodeWorld) -> None:
     world.step(acquire())
     guard = guard_of(world)
     assert (guard.tier, guard.slots) == (Tier.DRAM, ((0, 2),))
-    assert [world.bytes[guard.tier, slot] for slot in slots_in(guard.slots)] == [content("a", 0), content("a", 1)]
+    assert [world.bytes[guard.tier, slot] for slot in slots_in(guard.slots)] == [
+        content("a", 0),
+        content("a", 1),
+    ]
 
 
 def test_each_wrong_guard_is_refused_by_name_and_changes_nothing(world: NodeWorld) -> None:
@@ -55,7 +62,9 @@ def test_each_wrong_guard_is_refused_by_name_and_changes_nothing(world: NodeWorl
     world.refused(acquire(write=True), "BadRequest", "write_not_ended")
     world.reserve(C2, "b")
     world.refused(requests.Acquire(READER, "t", ENGINE, C2), "NotVerified", "verified")
-    world.refused(requests.Acquire(READER, "t", ENGINE, C2, write=True), "BadRequest", "is_the_writer")
+    world.refused(
+        requests.Acquire(READER, "t", ENGINE, C2, write=True), "BadRequest", "is_the_writer"
+    )
     world.refused(requests.Let(READER, "t", 77), "UnknownGuard", "guard_known")
     world.step(acquire(token="1"))
     world.refused(acquire(token="1", owner="process:18/1"), "BadRequest", "token_unused")
@@ -80,7 +89,9 @@ def test_a_write_that_is_being_ended_takes_no_more(world: NodeWorld) -> None:
     world.reserve(C2, "b")
     world.do(write_of(C2, "b", range(2), "w"))
     world.step(requests.EndWrite(WRITER, "end", C2, manifest_of("b")))
-    world.refused(requests.Acquire(WRITER, "late", ENGINE, C2, write=True), "Overloaded", "write_not_ending")
+    world.refused(
+        requests.Acquire(WRITER, "late", ENGINE, C2, write=True), "Overloaded", "write_not_ending"
+    )
 
 
 def test_only_a_guard_on_the_copy_itself_holds_up_the_end_of_its_write(world: NodeWorld) -> None:
@@ -108,7 +119,10 @@ def test_a_slot_is_not_reused_under_a_guard(world: NodeWorld) -> None:
     for number in range(2, 6):
         world.put(copy_id(number), f"other{number}")
         world.complete_all()
-        assert [world.bytes[Tier.DRAM, slot] for slot in slots] == [content("a", 0), content("a", 1)]
+        assert [world.bytes[Tier.DRAM, slot] for slot in slots] == [
+            content("a", 0),
+            content("a", 1),
+        ]
     world.tick(10_000_000)
     assert not world.running(ReleaseInstance)
     world.do(requests.Let(READER, "let", guard_of(world).guard))
@@ -125,7 +139,9 @@ def test_a_slot_is_not_reused_under_a_guard(world: NodeWorld) -> None:
         ("peer:n2/5", orders.PeerGone(0, 1, NodeName("n2"), 5)),
     ],
 )
-def test_a_guard_ends_by_the_kernels_word_or_by_withdrawal(world: NodeWorld, owner: str, ending: object) -> None:
+def test_a_guard_ends_by_the_kernels_word_or_by_withdrawal(
+    world: NodeWorld, owner: str, ending: object
+) -> None:
     world.step(acquire(owner))
     world.order(orders.Free(C1))
     for other in (
@@ -192,11 +208,18 @@ def test_slots_of_an_uncertain_writer_go_to_quarantine_and_are_counted(world: No
     fill = world.node.state.slots[Tier.DRAM]
     assert (fill.used, fill.quarantined) == (4, 2)
     told = [m for _, m in world.sent if isinstance(m, reports.Heartbeat | reports.Report)][-2:]
-    assert isinstance(told[0], reports.Heartbeat)  # the directory hears of the quarantine before it hears Freed
+    # The directory hears of the quarantine before it hears Freed.
+    assert isinstance(told[0], reports.Heartbeat)
     assert told[0].tiers[0].quarantined == 2
     for number in range(10, 20):
         world.reserve(copy_id(number), "x")
-        placed = [slot for c in world.node.state.copies if c != C1 for i in instances(world, c) for slot in slots_in(i.slots)]
+        placed = [
+            slot
+            for c in world.node.state.copies
+            if c != C1
+            for i in instances(world, c)
+            for slot in slots_in(i.slots)
+        ]
         assert not {2, 3} & set(placed)
     world.step(events.QuarantineLifted(C2))
     assert world.node.state.slots[Tier.DRAM].quarantined == 0
@@ -218,9 +241,14 @@ def test_a_fenced_node_refuses_everything_and_says_nothing(world: NodeWorld) -> 
     world.step(orders.FencedOff(0, 1, 1))
     assert world.ready.alarm is None
     for request in (
-        read_of(C1), write_of(C1, "a"), acquire(), requests.Let(READER, "t", 1), requests.NodeStat(READER, "t"),
-        requests.EndWrite(WRITER, "t", C1, b""), requests.AbortWrite(WRITER, "t", C1),
-    ):  # fmt: skip
+        read_of(C1),
+        write_of(C1, "a"),
+        acquire(),
+        requests.Let(READER, "t", 1),
+        requests.NodeStat(READER, "t"),
+        requests.EndWrite(WRITER, "t", C1, b""),
+        requests.AbortWrite(WRITER, "t", C1),
+    ):
         world.refused(request, "Fenced")
     world.changes_nothing(orders.Order(0, 1, 1, 99, orders.Free(C1)))
     world.complete_all()

@@ -1,4 +1,6 @@
-"""Moves between a node's own tiers (rule 12): the new place first, the old one under guards, the copy id as it was."""
+"""Moves between a node's own tiers (rule 12): the new place first, the old one under guards, the
+copy id as it was.
+"""
 
 import pytest
 from attrs import evolve
@@ -7,15 +9,27 @@ from pinfold.core import events, orders, reports, requests
 from pinfold.core.effects import CloneInstance, Instance, LoadBlocks, ReleaseInstance, StoreBlocks
 from pinfold.core.ids import CopyId, NodeName, Reason, Tier
 from pinfold.core.node.state import Stage, TierRoom
-from pinfold.core.node.tiers import in_memory_alone, is_written_down
+from pinfold.core.node.tiering import in_memory_alone, is_written_down
 from pinfold.core.reports import CopyLost, Freed, TierChanged
-from tests.node_world import READER, NodeWorld, config_of, content, copy_id, manifest_of, read_of, spec_of, write_of
+from tests.support.node_harness import (
+    READER,
+    NodeWorld,
+    config_of,
+    content,
+    copy_id,
+    manifest_of,
+    read_of,
+    spec_of,
+    write_of,
+)
 
 C1, C2, C3, C4 = (copy_id(number) for number in range(1, 5))
 
 
 def pressed(**config) -> NodeWorld:
-    """Four copies of two blocks in eight DRAM slots: the high watermark (six) is passed, and a clone waits."""
+    """Four copies of two blocks in eight DRAM slots: the high watermark (six) is passed, and a
+    clone waits.
+    """
     world = NodeWorld(config_of(**config))
     world.register()
     for number in range(1, 5):
@@ -34,8 +48,9 @@ def test_above_high_the_coldest_go_down_until_low() -> None:
     world.complete_all()
     assert [tiers(world, copy) for copy in (C1, C2, C3, C4)] == [[Tier.SSD]] * 2 + [[Tier.DRAM]] * 2
     assert [f for f in world.facts() if isinstance(f, TierChanged)] == [
-        TierChanged(C1, Tier.SSD), TierChanged(C2, Tier.SSD),
-    ]  # fmt: skip
+        TierChanged(C1, Tier.SSD),
+        TierChanged(C2, Tier.SSD),
+    ]
     answer = world.read(C1)
     assert (answer.tier, answer.data[0]) == (Tier.SSD, content("1", 0))
 
@@ -79,7 +94,9 @@ def test_a_demotion_under_a_read_keeps_the_old_place_until_the_read_has_ended() 
     world.complete(world.work(ReleaseInstance))
     assert tiers(world, C1) == [Tier.SSD]
     world.complete_all()
-    assert [answer.data for answer in world.answers(requests.Blocks)] == [(content("1", 0), content("1", 1))] * 2
+    assert [answer.data for answer in world.answers(requests.Blocks)] == [
+        (content("1", 0), content("1", 1))
+    ] * 2
 
 
 def test_a_read_that_fails_in_the_old_place_goes_on_in_the_new_one() -> None:
@@ -145,7 +162,9 @@ def test_a_read_from_a_slow_tier_brings_the_copy_back_where_there_is_room() -> N
     assert world.read(C1).tier is Tier.DRAM
 
 
-@pytest.mark.parametrize("limit", [{"local_moves_max": 1}, {"local_moves_bytes": 8_192}, {"local_moves_bytes": 1}])
+@pytest.mark.parametrize(
+    "limit", [{"local_moves_max": 1}, {"local_moves_bytes": 8_192}, {"local_moves_bytes": 1}]
+)
 def test_moves_in_flight_are_bounded(limit):
     world = pressed(**limit)
     assert len(world.works) == 1
@@ -155,7 +174,11 @@ def test_moves_in_flight_are_bounded(limit):
 
 @pytest.mark.parametrize("high", [98, 100])
 def test_hot_copies_return_to_a_full_node_at_the_second_read(high):
-    world = NodeWorld(config_of(tiers=(TierRoom(Tier.DRAM, 32, high_percent=high), TierRoom(Tier.SSD, 64, slab=False))))
+    world = NodeWorld(
+        config_of(
+            tiers=(TierRoom(Tier.DRAM, 32, high_percent=high), TierRoom(Tier.SSD, 64, slab=False))
+        )
+    )
     world.register()
     copies = [copy_id(number + 1) for number in range(world.node.config.capacity // 2)]
     for copy in copies:
@@ -175,7 +198,10 @@ def test_a_fetch_by_another_node_does_not_promote():
 
 
 def test_file_headers_count_toward_the_tier_limit():
-    rooms = (TierRoom(Tier.DRAM, 8, high_percent=1, low_percent=0), TierRoom(Tier.SSD, 8, slab=False, header_slots=1))
+    rooms = (
+        TierRoom(Tier.DRAM, 8, high_percent=1, low_percent=0),
+        TierRoom(Tier.SSD, 8, slab=False, header_slots=1),
+    )
     world = NodeWorld(config_of(tiers=rooms))
     world.register()
     for number in range(1, 8):
@@ -187,7 +213,9 @@ def test_file_headers_count_toward_the_tier_limit():
 
 
 @pytest.mark.parametrize(("tenant", "there"), [("t", [Tier.DRAM]), ("another", [Tier.SSD])])
-def test_memory_that_one_tenant_reads_by_itself_has_no_groups_of_others(tenant: str, there: list[Tier]) -> None:
+def test_memory_that_one_tenant_reads_by_itself_has_no_groups_of_others(
+    tenant: str, there: list[Tier]
+) -> None:
     world = NodeWorld(config_of(tenant=tenant))
     world.register()
     world.put(C1, "1")
@@ -232,7 +260,8 @@ def test_the_oldest_spares_go_when_their_room_is_wanted() -> None:
     world.reserve(C3, "3", tier=Tier.SSD)
     assert [stages(world, copy) for copy in (C1, C2)] == [UP, UP]
     world.reserve(C4, "4", tier=Tier.SSD)
-    assert world.node.state.copies[C4].places[0].instance.tier is Tier.SSD  # as if the spare were not there
+    # As if the spare were not there.
+    assert world.node.state.copies[C4].places[0].instance.tier is Tier.SSD
     assert [work.instance for work in world.running(ReleaseInstance)] == [Instance(C1, Tier.SSD)]
     world.complete_all()
     assert [stages(world, copy) for copy in (C1, C2)] == [{Tier.DRAM: Stage.VERIFIED}, UP]
@@ -260,7 +289,13 @@ def test_on_its_way_down_a_copy_with_a_spare_is_not_written_again() -> None:
 
 def test_a_spare_takes_over_from_bytes_that_are_bad() -> None:
     world = brought_up(C1)
-    world.scribble(next(place.instance for place in world.node.state.copies[C1].places if place.stage is Stage.VERIFIED))
+    world.scribble(
+        next(
+            place.instance
+            for place in world.node.state.copies[C1].places
+            if place.stage is Stage.VERIFIED
+        )
+    )
     world.step(read_of(C1))
     world.complete(world.work(LoadBlocks))
     world.complete(world.work(LoadBlocks))
@@ -292,7 +327,8 @@ def test_a_node_that_is_to_end_writes_down_what_fits_and_the_hottest_first() -> 
     world = filled(ssd=5)
     assert in_memory_alone(world.node.state) == [C2, C3, C1]
     world.step(events.EndAsked())
-    assert [work.source.copy for work in world.running(CloneInstance)] == [C1, C3]  # there is no room for C2
+    # There is no room for C2.
+    assert [work.source.copy for work in world.running(CloneInstance)] == [C1, C3]
     assert world.read(C1).tier is Tier.DRAM  # it serves meanwhile
     assert not is_written_down(world.node.state)
     world.complete_all()

@@ -1,4 +1,6 @@
-"""A node's stories: the gate of orders, room, writing. Byte work completes when the test says so."""
+"""A node's stories: the gate of orders, room, writing. Byte work completes when the test says
+so.
+"""
 
 from typing import Any
 
@@ -11,7 +13,7 @@ from pinfold.core.ids import NO_COPY, NodeName, Reason, Tier
 from pinfold.core.node import Node
 from pinfold.core.node.state import TierRoom
 from pinfold.core.reports import Condition, CopyFailed, Freed, Sealed
-from tests.node_world import (
+from tests.support.node_harness import (
     READER,
     WRITER,
     NodeWorld,
@@ -24,7 +26,7 @@ from tests.node_world import (
     manifest_of,
     read_of,
     write_of,
-)  # fmt: skip
+)
 
 C1, C2, C3, C9 = copy_id(1), copy_id(2), copy_id(3), copy_id(9)
 
@@ -40,7 +42,7 @@ def end_of(name: str, copy: Any = C1, token: str = "end") -> requests.EndWrite:
     return requests.EndWrite(WRITER, token, copy, manifest_of(name))
 
 
-# ---- orders and their gate -----------------------------------------------------------------------------------
+# ---- orders and their gate
 
 
 def test_a_written_copy_is_readable_after_it_was_sealed_and_not_before(world: NodeWorld) -> None:
@@ -50,13 +52,19 @@ def test_a_written_copy_is_readable_after_it_was_sealed_and_not_before(world: No
     world.refused(read_of(C1), "NotVerified")
     world.do(end_of("a"))
     assert world.facts() == [Sealed(C1, manifest_of("a"))]
-    assert world.answers(requests.WriteEnded) == [requests.WriteEnded(NodeName("n1"), "end", C1, manifest_of("a"))]
+    assert world.answers(requests.WriteEnded) == [
+        requests.WriteEnded(NodeName("n1"), "end", C1, manifest_of("a"))
+    ]
     assert world.read(C1).data == (content("a", 0), content("a", 1))
     assert world.read(C1, 1).checksums == checksums_of("a")[1:]
 
 
-@pytest.mark.parametrize(("term", "incarnation", "number"), [(1, 1, 1), (1, 1, 0), (0, 1, 9), (1, 0, 9), (1, 2, 9)])
-def test_a_stale_or_foreign_order_is_dropped_unseen(world: NodeWorld, term: int, incarnation: int, number: int) -> None:
+@pytest.mark.parametrize(
+    ("term", "incarnation", "number"), [(1, 1, 1), (1, 1, 0), (0, 1, 9), (1, 0, 9), (1, 2, 9)]
+)
+def test_a_stale_or_foreign_order_is_dropped_unseen(
+    world: NodeWorld, term: int, incarnation: int, number: int
+) -> None:
     world.reserve(C1, "a")
     world.changes_nothing(orders.Order(0, term, incarnation, number, orders.Free(C1)))
 
@@ -99,12 +107,18 @@ def test_no_room_is_told_and_the_id_is_never_tried_again(world: NodeWorld) -> No
     world.order(orders.Free(C1))
     world.complete_all()
     world.reserve(C9, "late", 4)
-    assert world.facts() == [CopyFailed(C9, Reason.NO_SPACE), Freed(C1), CopyFailed(C9, Reason.NO_SPACE)]
+    assert world.facts() == [
+        CopyFailed(C9, Reason.NO_SPACE),
+        Freed(C1),
+        CopyFailed(C9, Reason.NO_SPACE),
+    ]
     world.order(orders.Free(C9))
     assert C9 not in world.node.state.copies
 
 
-def test_a_writer_for_whom_there_was_no_room_hears_that_this_copy_will_not_be(world: NodeWorld) -> None:
+def test_a_writer_for_whom_there_was_no_room_hears_that_this_copy_will_not_be(
+    world: NodeWorld,
+) -> None:
     """He was told to write before anybody knew."""
     world.reserve(C9, "large", 5)
     world.refused(write_of(C9, "large", range(5)), "StaleCopy", "not_failed")
@@ -125,7 +139,9 @@ def test_a_group_above_the_named_size_has_no_room(world: NodeWorld) -> None:
 
 
 def test_what_the_directory_may_reserve_always_fits_whole() -> None:
-    """CAP-1: groups of up to four slots that sum to the declared capacity, in the worst order, during a local move."""
+    """CAP-1: groups of up to four slots that sum to the declared capacity, in the worst order,
+    during a local move.
+    """
     config = config_of(dram=8, ssd=8)
     assert config.capacity == 16 - 4
     for sizes in ((1, 1, 1, 3, 3, 3), (3, 3, 3, 3), (1, 4, 4, 3), (4, 4, 4), (2, 3, 3, 4)):
@@ -141,7 +157,7 @@ def test_what_the_directory_may_reserve_always_fits_whole() -> None:
         assert not [fact for fact in world.facts() if isinstance(fact, CopyFailed)]
 
 
-# ---- writing -------------------------------------------------------------------------------------------------
+# ---- writing
 
 
 def test_each_wrong_write_is_refused_and_changes_nothing(world: NodeWorld) -> None:
@@ -174,7 +190,9 @@ def test_blocks_that_come_again_after_the_end_of_their_write_are_there(world: No
     """The answer to the first time was lost, and other blocks have brought the end."""
     world.put(C1, "a")
     world.step(write_of(C1, "a", (0,), token="again"))
-    assert world.answers(requests.Written)[-1] == requests.Written(world.node.config.name, "again", C1, (0,))
+    assert world.answers(requests.Written)[-1] == requests.Written(
+        world.node.config.name, "again", C1, (0,)
+    )
     world.refused(write_of(C1, "b", (0,)), "BadRequest", "write_not_ended")
     world.refused(evolve(write_of(C1, "a", (0,)), client=READER), "BadRequest", "write_not_ended")
 
@@ -256,7 +274,7 @@ def test_an_aborted_write_keeps_its_slots_until_it_is_freed(world: NodeWorld) ->
     assert world.used() == 0
 
 
-# ---- the machine ---------------------------------------------------------------------------------------------
+# ---- the machine
 
 
 def test_a_copy_of_the_machine_goes_its_own_way(world: NodeWorld) -> None:

@@ -1,17 +1,27 @@
-"""A node's stories: reading, and letting go. Bytes that are gone are never given, bytes in use never go."""
+"""A node's stories: reading, and letting go.
+
+Bytes that are gone are never given, bytes in use never go.
+"""
 
 from typing import Any
 
 import pytest
 
 from pinfold.core import events, orders, reports, requests
-from pinfold.core.effects import CloneInstance, ListStore, LoadBlocks, ReleaseInstance, StoreBlocks, VerifyInstance
+from pinfold.core.effects import (
+    CloneInstance,
+    ListStore,
+    LoadBlocks,
+    ReleaseInstance,
+    StoreBlocks,
+    VerifyInstance,
+)
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, Reason, Tier
 from pinfold.core.node.guards import stuck_lines
 from pinfold.core.reports import Condition, CopyFailed, CopyLost, Freed, StoreScanned
 from pinfold.transport.codec import encode
-from tests.node_world import (
+from tests.support.node_harness import (
     READER,
     STORE,
     WRITER,
@@ -26,7 +36,7 @@ from tests.node_world import (
     read_of,
     spec_of,
     write_of,
-)  # fmt: skip
+)
 
 C1, C2, C3, C9 = copy_id(1), copy_id(2), copy_id(3), copy_id(9)
 
@@ -42,7 +52,7 @@ def end_of(name: str, copy: Any = C1, token: str = "end") -> requests.EndWrite:
     return requests.EndWrite(WRITER, token, copy, manifest_of(name))
 
 
-# ---- reading -------------------------------------------------------------------------------------------------
+# ---- reading
 
 
 def test_each_wrong_read_is_refused_and_changes_nothing(world: NodeWorld) -> None:
@@ -84,7 +94,11 @@ def test_corrupt_bytes_are_never_given_and_the_copy_is_lost(world: NodeWorld) ->
 
 @pytest.mark.parametrize(
     ("reason", "refusal", "kept"),
-    [(Reason.FAILED, "TierFailed", True), (Reason.LOST, "StaleCopy", False), (Reason.CORRUPT, "Corrupt", False)],
+    [
+        (Reason.FAILED, "TierFailed", True),
+        (Reason.LOST, "StaleCopy", False),
+        (Reason.CORRUPT, "Corrupt", False),
+    ],
 )
 def test_a_read_error_costs_the_copy_only_if_its_bytes_are_gone(
     world: NodeWorld, reason: Reason, refusal: str, kept: bool
@@ -96,7 +110,9 @@ def test_a_read_error_costs_the_copy_only_if_its_bytes_are_gone(
     assert (world.node.state.copies[C1].condition is Condition.VERIFIED) is kept
 
 
-def test_a_copy_that_nobody_can_read_for_long_is_lost_so_that_its_group_can_be_put_again(world: NodeWorld) -> None:
+def test_a_copy_that_nobody_can_read_for_long_is_lost_so_that_its_group_can_be_put_again(
+    world: NodeWorld,
+) -> None:
     limit_ms = world.node.config.unreadable_limit_ms
     for copy, name in ((C1, "a"), (C2, "b"), (C3, "c")):
         world.put(copy, name)
@@ -114,7 +130,9 @@ def test_a_copy_that_nobody_can_read_for_long_is_lost_so_that_its_group_can_be_p
 
     assert read(C1, fails=True)
     world.tick(limit_ms - 1)
-    assert world.messages(reports.Heartbeat)[-1].stuck == (f"reads of DRAM fail, and none has succeeded for {limit_ms - 1} ms",)
+    assert world.messages(reports.Heartbeat)[-1].stuck == (
+        f"reads of DRAM fail, and none has succeeded for {limit_ms - 1} ms",
+    )
     assert read(C2, fails=True)
     assert read(C3, fails=False), "the disk is there; some of it may not be"
     world.tick(1)
@@ -179,7 +197,7 @@ def test_late_and_repeated_completions_change_nothing(world: NodeWorld) -> None:
     world.changes_nothing(events.WorkFailed(work.job, C1, Reason.LOST))
 
 
-# ---- freeing -------------------------------------------------------------------------------------------------
+# ---- freeing
 
 
 def test_an_unknown_copy_is_freed_at_once(world: NodeWorld) -> None:
@@ -215,7 +233,7 @@ def test_a_free_during_a_write_answers_the_writer(world: NodeWorld) -> None:
 
 
 def test_a_release_that_finds_nothing_there_is_done(world: NodeWorld) -> None:
-    """"No such bytes" is what was wanted: the slots are free, and nobody tries again."""
+    """ "No such bytes" is what was wanted: the slots are free, and nobody tries again."""
     world.put(C1, "a")
     world.order(orders.Free(C1))
     world.fail(world.work(ReleaseInstance), Reason.LOST)
@@ -267,7 +285,11 @@ def test_the_list_of_a_large_store_travels_in_parts(world: NodeWorld) -> None:
     del world.works[listing.job]
     objects = tuple([CopyId(0, 2**49 + number, 0) for number in range(400_000)])
     world.step(events.StoreListed(listing.job, STORE, objects))
-    told = [message for message in world.messages(reports.Report) if isinstance(message.facts[0], StoreScanned)]
+    told = [
+        message
+        for message in world.messages(reports.Report)
+        if isinstance(message.facts[0], StoreScanned)
+    ]
     assert all(encode(message, "node/n1") for message in told)
     assert sum([message.facts[0].objects for message in told], ()) == objects
     assert {message.facts[0].parts for message in told} == {len(told)}
@@ -281,7 +303,11 @@ def test_so_does_what_many_of_its_objects_say_of_themselves(world: NodeWorld) ->
     entry = reports.InventoryEntry(C1, Condition.VERIFIED, b"m", Tier.REMOTE_SSD, 1, spec)
     found = tuple([evolve(entry, copy=copy_id(number)) for number in range(1, 33)])
     world.step(events.StoreListed(listing.job, STORE, (C1,), found))
-    told = [message for message in world.messages(reports.Report) if isinstance(message.facts[0], StoreScanned)]
+    told = [
+        message
+        for message in world.messages(reports.Report)
+        if isinstance(message.facts[0], StoreScanned)
+    ]
     assert all(encode(message, "node/n1") for message in told)
     assert sum([message.facts[0].found for message in told], ()) == found
     assert [message.facts[0].objects for message in told] == [(C1,), *[()] * (len(told) - 1)]
@@ -295,7 +321,10 @@ def test_a_scan_of_an_earlier_term_is_not_told_under_its_number(world: NodeWorld
 
 
 def test_what_was_read_without_asking_counts_as_read() -> None:
-    """The reader was on this machine. It is hot now, and the directory hears of it; of what is not here nobody does."""
+    """The reader was on this machine.
+
+    It is hot now, and the directory hears of it; of what is not here nobody does.
+    """
     world = NodeWorld()
     world.register()
     for number in range(1, 4):

@@ -1,0 +1,177 @@
+"""What a store may hold, the same for every store: keys as ordered bytes, records as plain values,
+both checked.
+
+A key's bytes are its table's name, a zero byte, one letter for its kind, and a form whose byte
+order is the order of the values: `int` as 8 bytes with the sign turned round, a tuple of them one
+after the other, `str` as UTF-8, `bytes` as they are. Nothing here needs a library, so that a store
+in memory refuses exactly what a store on disk would.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Mapping
+from typing import Any, Final
+
+import attrs
+
+from pinfold.backends.base import StoreDamaged, StoreUnfit, StoreVersion
+from pinfold.core import plain
+from pinfold.core.plain import Convert, Plain, PlainError
+
+Key = str | bytes | int | tuple[int, ...]
+Schema = Mapping[str, Any]
+"""Table -> the class of its records: an attrs class, a union of them, or `tuple` for tuples of
+plain values.
+"""
+
+KEY_BYTES_MAX: Final = 511
+"""The longest encoded key, its table included: what the strictest store (LMDB) takes."""
+
+_SIGN = 1 << 63
+_INT = struct.Struct(">Q")
+
+
+# ---- keys
+
+
+def encode_key(key: Key) -> bytes:
+    """The ordered bytes of `key`, without its table.
+
+    Raises StoreUnfit. Bool is no key: it would come back as an int.
+    """
+    try:
+        if isinstance(key, tuple):
+            return b"t" + b"".join([_encode_int(item) for item in key])
+        if type(key) is bytes:
+            return b"b" + key
+        if type(key) is str:
+            return b"s" + key.encode("utf-8", "surrogatepass")
+        if isinstance(key, int):
+            return b"i" + _encode_int(key)
+    except struct.error:
+        raise StoreUnfit(f"the key {show(key)} has an integer of more than 64 bits") from None
+    raise StoreUnfit(f"the key {show(key)} is not a str, bytes, int or tuple of int")
+
+
+def _encode_int(value: Any) -> bytes:
+    if not isinstance(value, int) or isinstance(value, bool):
+        raise StoreUnfit(f"{show(value)} is not an integer, so it cannot be a key or part of one")
+    return _INT.pack(value + _SIGN)
+
+
+def decode_key(data: bytes) -> Key:
+    """The key that `encode_key` made `data` from. Raises StoreDamaged."""
+    kind, body = data[:1], data[1:]
+    if kind == b"b":
+        return body
+    if kind == b"s":
+        try:
+            return body.decode("utf-8", "surrogatepass")
+        except UnicodeDecodeError:
+            raise StoreDamaged(f"the stored key {data.hex()} is damaged") from None
+    if kind == b"i" and len(body) == 8:
+        return int(_INT.unpack(body)[0]) - _SIGN
+    if kind == b"t" and len(body) % 8 == 0:
+        return tuple([item - _SIGN for (item,) in _INT.iter_unpack(body)])
+    raise StoreDamaged(f"the stored key {data.hex()} is damaged")
+
+
+def show(value: Any) -> str:
+    """`value` as text, short enough for a sentence."""
+    text = repr(value)
+    return text if len(text) <= 80 else text[:77] + "..."
+
+
+# ---- records
+
+
+class Shapes:
+    """Keys and records of the tables of one schema.
+
+    `check`: take each record back out of its plain form as it goes in, and compare. It finds a
+    wrong type, an integer of more than 63 bits or a list in the place of a tuple while the writer
+    can still be blamed, and not at the next start, when the store could no longer be read. It costs
+    about twice the packing.
+
+    `forms`: per table what freezes a record and what thaws it; the plain form, if they are not
+    named.
+    """
+
+    def __init__(
+        self,
+        schema: Schema,
+        *,
+        check: bool = True,
+        forms: Mapping[str, tuple[Convert, Convert]] | None = None,
+    ) -> None:
+        for table in schema:
+            if not (table.isascii() and table.isidentifier() and len(table) <= 64):
+                raise ValueError(
+                    f"invalid table name {table!r}: use at most 64 ASCII letters, digits and "
+                    "underscores"
+                )
+        self.tables: tuple[str, ...] = tuple(sorted(schema))
+        self._check = check
+        self._prefixes = {table: table.encode("ascii") + b"\0" for table in schema}
+        self._names = {prefix: table for table, prefix in self._prefixes.items()}
+        self._classes = {table: kind for table, kind in schema.items() if attrs.has(kind)}
+        self._forms = forms or {
+            table: (plain.packer(kind), plain.unpacker(kind)) for table, kind in schema.items()
+        }
+
+    def prefix(self, table: str) -> bytes:
+        """What the keys of `table` begin with."""
+        return self._prefixes[table]
+
+    def key(self, table: str, key: Key) -> bytes:
+        """The full key, table included. Raises StoreUnfit."""
+        try:
+            data = self._prefixes[table] + encode_key(key)
+        except KeyError:
+            raise StoreUnfit(
+                f"unknown table {table!r}; the schema has {', '.join(self.tables)}"
+            ) from None
+        if len(data) > KEY_BYTES_MAX:
+            raise StoreUnfit(
+                f"a key of {table} takes {len(data)} bytes; the limit is {KEY_BYTES_MAX}: "
+                f"{show(key)}"
+            )
+        return data
+
+    def unkey(self, data: bytes) -> tuple[str, Key]:
+        """The table and key that `key` made `data` from.
+
+        Raises StoreDamaged, or StoreVersion for a table that is not known.
+        """
+        end = data.find(b"\0") + 1
+        table = self._names.get(data[:end])
+        if table is not None:
+            return table, decode_key(data[end:])
+        if not end:
+            raise StoreDamaged(f"the stored key {data.hex()} is damaged")
+        shown = data[: end - 1].decode("ascii", "backslashreplace")
+        raise StoreVersion(f"the store has an unknown table {shown!r}, created by a newer pinfold")
+
+    def freeze(self, table: str, record: Any) -> Plain:
+        """`record` in a form that shares nothing mutable with it: nested tuples, or bytes.
+
+        Raises StoreUnfit.
+        """
+        kind = self._classes.get(table)
+        if kind is not None and type(record) is not kind:
+            raise StoreUnfit(f"a record of {table} must be a {kind.__name__}, not {show(record)}")
+        pack, unpack = self._forms[table]
+        try:
+            frozen = pack(record)
+            if self._check and unpack(frozen) != record:
+                raise StoreUnfit(f"this record of {table} would not round-trip: {show(record)}")
+        except (PlainError, AttributeError, TypeError, ValueError) as error:
+            raise StoreUnfit(
+                f"this record of {table} cannot be stored ({error}): {show(record)}"
+            ) from error
+        return frozen
+
+    def thaw(self, table: str, frozen: Plain) -> Any:
+        """A new record from what `freeze` gave. Raises PlainError."""
+        return self._forms[table][1](frozen)

@@ -1,0 +1,146 @@
+"""A directory and its nodes at one instant, which no message can see: has a node what the record
+says, and is there more?
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from typing import Protocol
+
+from attrs import define
+
+from pinfold.core.directory import invariants
+from pinfold.core.directory.records.holds import each
+from pinfold.core.directory.records.ledger import NO_COPIES, copy_in
+from pinfold.core.directory.state import DirectoryConfig, DirectoryState
+from pinfold.core.ids import (
+    AUTHORITATIVE,
+    FREEING,
+    INCOMING,
+    LOCAL,
+    REMOTE,
+    REPLICA,
+    RETIRING,
+    CopyId,
+    NodeName,
+)
+from pinfold.core.reports import Condition, InventoryEntry
+
+
+@define(frozen=True)
+class Finding:
+    """What does not add up.
+
+    `kind`: `violation`, `orphan_copy`, `missing_copy`, `leaked_hold`, `unsettled`, `passing`.
+    """
+
+    kind: str
+    invariant: str
+    what: str
+
+
+class Holding(Protocol):
+    """A copy as its place knows it: a node's own record of it, or an entry of an inventory."""
+
+    @property
+    def condition(self) -> Condition: ...
+
+    @property
+    def manifest(self) -> bytes: ...
+
+
+def lacking(
+    state: DirectoryState,
+    place: NodeName,
+    held: Mapping[CopyId, Holding],
+    spared: Collection[CopyId] = (),
+) -> Iterator[Finding]:
+    """What is wrong at `place`.
+
+    While it is registered, it has every copy that the record counts on, or may count on again:
+    verified, and with the record's bytes. `spared`: copies that somebody has damaged on purpose.
+    """
+    for copy_id, group_id in state.copies_at.get(place, {}).items():
+        copy = copy_in(state.copies.get(group_id, NO_COPIES), copy_id)
+        if (
+            copy is None
+            or copy.absent
+            or copy.role is INCOMING
+            or copy.role is FREEING
+            or copy_id in spared
+        ):
+            continue
+        found = held.get(copy_id)
+        if found is None:
+            broken = "MOVE-2" if copy.role is RETIRING else "COPY-2"
+            yield Finding(
+                "missing_copy", broken, f"{place} lacks {copy_id}, which is {copy.role.name}"
+            )
+        elif found.condition is not Condition.VERIFIED:
+            yield Finding(
+                "violation",
+                "COPY-2",
+                f"{copy_id} is {copy.role.name} at {place}, which has it {found.condition.name}",
+            )
+        elif copy.role is not RETIRING and found.manifest != state.groups[group_id].manifest:
+            yield Finding(
+                "violation", "COPY-1", f"{copy_id} at {place} does not match the recorded manifest"
+            )
+
+
+def unrest(state: DirectoryState) -> Iterator[Finding]:
+    """What the record itself has left to do: holds, groups that are not settled, copies that are
+    coming, going or away.
+    """
+    for hold in each(state):
+        yield Finding("leaked_hold", "HOLD-2", f"{hold.id} was not released")
+    for group in state.groups.values():
+        if (group.state is not LOCAL and group.state is not REMOTE) or group.leaving:
+            yield Finding("unsettled", "LIVE-1", f"group {group.id.hex()} is {group.state.name}")
+        for copy in state.copies[group.id]:
+            if copy.absent or (copy.role is not AUTHORITATIVE and copy.role is not REPLICA):
+                yield Finding(
+                    "passing",
+                    "LIVE-1",
+                    f"{copy.id} at {copy.node} is {'absent' if copy.absent else copy.role.name}",
+                )
+
+
+def audit(
+    state: DirectoryState,
+    nodes: Mapping[NodeName, Iterable[InventoryEntry]],
+    config: DirectoryConfig,
+    *,
+    holds_expected: bool = False,
+) -> list[Finding]:
+    """Everything that does not add up when nothing moves any more.
+
+    `nodes`: the running nodes, each with its whole inventory. A copy that is coming, going or
+    absent is no finding: time alone ends that. Raises `InvariantViolation`.
+    """
+    invariants.check_all(state, config)
+    found: list[Finding] = []
+    for name, entries in nodes.items():
+        held = {entry.copy: entry for entry in entries}
+        found += [*lacking(state, name, held), *_more(state, name, held)]
+    kinds = {"passing", "leaked_hold"} if holds_expected else {"passing"}
+    return found + [finding for finding in unrest(state) if finding.kind not in kinds]
+
+
+def _more(
+    state: DirectoryState, place: NodeName, held: Mapping[CopyId, InventoryEntry]
+) -> Iterator[Finding]:
+    """At rest nothing lies at a place but what the record lists there, in as many slots."""
+    listed = state.copies_at.get(place, {})
+    for copy_id, entry in held.items():
+        if copy_id not in listed:
+            what = f"{place} has {copy_id} ({entry.condition.name}), which is not recorded there"
+            yield Finding("orphan_copy", "CAP-1", what)
+            continue
+        copy = copy_in(state.copies[listed[copy_id]], copy_id)
+        if copy is not None and copy.slots != entry.slots and entry.condition is Condition.VERIFIED:
+            yield Finding(
+                "violation",
+                "CAP-1",
+                f"{copy_id} has {entry.slots} slots at {place}, {copy.slots} in the record",
+            )

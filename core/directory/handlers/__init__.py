@@ -1,0 +1,1 @@
+"""Handlers of client commands and queries, and of node registration."""

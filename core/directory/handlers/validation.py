@@ -1,0 +1,54 @@
+"""Length limits for callers' text, which the directory keeps in records, holds, waiters and stored
+refusals (rule 13).
+"""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import Any
+
+from attrs import fields
+
+from pinfold.core.commands import Create, Purge
+from pinfold.core.directory.state import DirectoryConfig
+from pinfold.core.errors import Refusal
+from pinfold.core.ids import NodeName
+
+
+@cache
+def _text_fields(kind: Any) -> tuple[str, ...]:
+    return (
+        ()
+        if kind is Purge
+        else tuple(
+            [one.name for one in fields(kind) if one.type in ("str", "NodeName", str, NodeName)]
+        )
+    )
+
+
+def too_long(config: DirectoryConfig, message: Any) -> Refusal | None:
+    """Check every text field of a command or query.
+
+    `creating.check_spec` and `purging.purge` check the names of a key.
+    """
+    limit = config.key_chars_max
+    for name in _text_fields(message.__class__):
+        if len(getattr(message, name)) > limit:
+            return _refusal(name, limit)
+    if isinstance(message, Create):
+        spec, layout = message.spec, message.spec.key.layout
+        if (
+            len(spec.key.root + spec.sequence + spec.checksum + layout.dtype + layout.order)
+            + len(layout.shape)
+            > limit
+        ):
+            return _refusal("root, sequence, checksum name and layout", limit)
+        if spec.block_ids and sum(map(len, spec.block_ids)) > (
+            most := max(limit, config.name_chars_max * len(spec.sizes))
+        ):
+            return _refusal("block_ids", most)
+    return None
+
+
+def _refusal(what: str, limit: int) -> Refusal:
+    return Refusal("TooLarge", f"{what} may have at most {limit} characters", check="key_chars_max")

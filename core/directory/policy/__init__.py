@@ -1,0 +1,4 @@
+"""Decisions about eviction, placement, replication and prefetching.
+
+A policy only proposes changes. The transition table in `records` accepts or refuses them.
+"""

@@ -1,0 +1,151 @@
+"""Placement: chooses the node for a new copy, so that chains stay together and the cluster evicts
+like one cache.
+
+Under the default policy a group stays with its predecessor, and a new chain goes to the writer's
+host, unless that would evict much younger data than another node would. Otherwise it goes to a node
+with free space, or to the one with the coldest victim.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from pinfold.core.directory.context import Turn
+from pinfold.core.directory.policy import policies, ranking
+from pinfold.core.directory.policy.policies import AFFINITY, END_OF_TIME, PLACEMENTS, PlaceView
+from pinfold.core.directory.records import capacity
+from pinfold.core.directory.state import UNUSED, DirectoryState
+from pinfold.core.ids import AUTHORITATIVE, GroupId, NodeName
+from pinfold.core.prng import splitmix64
+
+NONE: Final = NodeName("")
+SAMPLE: Final = 8
+"""Nodes compared per placement, beside the previous choice. All are compared only if none of these
+can take the copy.
+"""
+SHARED_HEAD: Final = 4
+"""A group with this many children is a common head: further children start new conversations."""
+CHAIN_SLACK, HOST_SLACK = 2, 8
+"""A preferred node may evict younger data than the others, by the cluster's eviction age divided by
+these.
+"""
+
+
+def home_of(turn: Turn, predecessor: GroupId | None) -> NodeName:
+    """The node that owns, or is about to own, the group that a new one follows."""
+    state = turn.state
+    group = None if predecessor is None else state.groups.get(predecessor)
+    if group is None or (turn.config.placement == AFFINITY and is_common_head(state, group.id)):
+        return NONE
+    copies = state.copies[group.id]
+    owners = [copy for copy in copies if copy.id == group.target] or [
+        copy for copy in copies if copy.role is AUTHORITATIVE
+    ]
+    return owners[0].node if owners else NONE
+
+
+def is_common_head(state: DirectoryState, group: GroupId) -> bool:
+    return state.children.get(group, 0) >= SHARED_HEAD
+
+
+def choose(
+    turn: Turn,
+    slots: int,
+    *,
+    wish: NodeName = NONE,
+    home: NodeName = NONE,
+    host: str = "",
+    avoid: tuple[NodeName, ...] = (),
+    evicting: bool = False,
+    planned: int = 0,
+) -> NodeName:
+    """The node for a new copy, or "" if there is none. Changes no record.
+
+    With `evicting`, a node that can free the space counts too. `planned`: placements chosen but not
+    yet made.
+    """
+    state, config = turn.state, turn.config
+    if wish and wish not in avoid and _accepts(turn, wish, slots, evicting):
+        return wish
+
+    def accepting(names: Iterable[NodeName]) -> list[NodeName]:
+        return [
+            name for name in names if name not in avoid and _accepts(turn, name, slots, evicting)
+        ]
+
+    number, names = state.placed + planned, list(state.nodes)
+    if len(names) > SAMPLE and config.placement == AFFINITY:
+        near = (
+            [name for name, node in state.nodes.items() if node.host == host]
+            if host and not home
+            else []
+        )
+        names = list(
+            dict.fromkeys(
+                [home, state.last_placed, *_sample(names, number), *_sample(near, number)]
+            )
+        )
+    names = accepting(names) or accepting(state.nodes)
+    if len(names) <= 1:
+        return names[0] if names else NONE
+    views = [_view(turn, name, slots, home) for name in sorted(names)]
+    best = PLACEMENTS[config.placement](views, number, (home,) if home else ())
+    if config.placement != AFFINITY:
+        return best.node
+    for view in views:
+        if view.node == home and _is_near(state, view, best, CHAIN_SLACK):
+            return home
+    local = [
+        view
+        for view in views
+        if host and state.nodes[view.node].host == host and _is_near(state, view, best, HOST_SLACK)
+    ]
+    return (policies.affinity(local, number, ()) if local else best).node
+
+
+def _sample(names: list[NodeName], number: int) -> list[NodeName]:
+    first = splitmix64(number) % max(1, len(names))
+    return (names[first : first + SAMPLE] + names[:SAMPLE])[:SAMPLE]
+
+
+def _is_near(state: DirectoryState, view: PlaceView, best: PlaceView, slack: int) -> bool:
+    """Would a copy at `view` cost about as little as one at `best`?"""
+    if not view.full or not best.full:
+        return not view.full
+    age = len(state.groups)
+    return (
+        view.victim < END_OF_TIME
+        and view.victim <= max(best.victim, state.placed - age) + age // slack
+    )
+
+
+def _accepts(turn: Turn, name: NodeName, slots: int, evicting: bool) -> bool:
+    state = turn.state
+    if not capacity.usable(turn, name) or not capacity.takes(state.nodes[name], slots):
+        return False
+    if not evicting or name in state.slow_to_free:
+        return capacity.has_room(
+            turn, name, slots + (state.claimed.get(name, 0) if evicting else 0)
+        )
+    missing = capacity.shortage(turn, name, slots)
+    return missing <= 0 or missing <= ranking.evictable(turn, name)
+
+
+def _view(turn: Turn, name: NodeName, slots: int, home: NodeName) -> PlaceView:
+    state = turn.state
+    limit = capacity.limit_of(turn, name, slots)
+    used = state.used.get(name, 0) + state.claimed.get(name, 0)
+    high, low = capacity.watermarks(turn, name)
+    full = (used + slots) * 1000 > (high if name == home else low) * limit
+    rank = ranking.lowest(turn, name) if full else None
+    victim = (
+        state.access.get(rank[-1], UNUSED)[3]
+        if rank is not None and rank[0] == ranking.TAIL
+        else END_OF_TIME
+    )
+    if victim == END_OF_TIME:  # without a tail to evict, the emptiest node is the best
+        victim += (used - state.leaving.get(name, 0) + slots) * 1000 // max(1, limit)
+    return PlaceView(
+        name, limit, used, state.coming.get(name, 0), name == home, full=full, victim=victim
+    )

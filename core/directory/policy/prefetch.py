@@ -1,0 +1,88 @@
+"""Brings looked-up chunks from SSD and shared stores into memory before they are read.
+
+Prefetches are hints: losing one costs only latency.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import islice
+from typing import Final
+
+from pinfold.core.answers import Route
+from pinfold.core.commands import Replicate
+from pinfold.core.directory.context import Turn
+from pinfold.core.directory.policy import eviction, placement
+from pinfold.core.directory.records import capacity, health, migration
+from pinfold.core.effects import Send
+from pinfold.core.errors import Refusal
+from pinfold.core.ids import GroupId, NodeName, Role, State, Tier
+from pinfold.core.orders import Prefetch
+
+QUEUE_MAX: Final = 4_096
+PARALLEL: Final = 32
+"""Prefetches from shared stores in flight."""
+
+
+def request(turn: Turn, routes: Sequence[Route], near: NodeName) -> None:
+    """Ask nodes to promote their copies, and queue the groups that are only in a shared store."""
+    state = turn.state
+    slow = [route for route in routes if route.tier >= Tier.SSD]
+    if not slow:
+        return
+    for name in dict.fromkeys([route.node for route in slow if route.address]):
+        copies = tuple([route.copy for route in routes if route.node == name])
+        turn.send.append(Send(state.nodes[name].address, Prefetch(state.meta.shard, copies)))
+    # A long chain must not displace its own start.
+    budget = max([node.capacity for node in state.nodes.values()], default=0)
+    for route in slow:
+        if not route.address and budget > 0 and len(state.prefetches) < QUEUE_MAX:
+            budget -= 2 * state.groups[route.group].spec.slots
+            state.prefetches.setdefault(route.group, near)
+            turn.wake(turn.now)
+
+
+def advance(turn: Turn) -> None:
+    """On a tick: keep up to `PARALLEL` of the oldest queued prefetches running."""
+    queue, running = turn.state.prefetches, 0
+    for group, near in list(islice(queue.items(), 4 * PARALLEL)):
+        copies = turn.state.copies[group]
+        is_running: bool | None = any(copy.role is Role.INCOMING for copy in copies)
+        if near is not None and len(copies) == 1 and turn.state.groups[group].state is State.REMOTE:
+            is_running = _start(turn, group, near) if running < PARALLEL else None
+        if is_running is None:
+            return
+        if is_running:
+            queue[group] = None
+            running += 1
+        else:
+            del queue[group]
+
+
+def _start(turn: Turn, group: GroupId, near: NodeName) -> bool | None:
+    """Start a replica at `near`, or else beside the group's parent.
+
+    None: space is being freed, so try again.
+    """
+    state = turn.state
+    spec = state.groups[group].spec
+    beside = state.copies.get(spec.parent, ()) if spec.parent else ()
+    home = next((copy.node for copy in beside if not copy.store), placement.NONE)
+    avoid = tuple(
+        [
+            name
+            for name, node in state.nodes.items()
+            if state.copies[group][0].node not in node.stores
+        ]
+    )
+    avoid += health.cut_off_from(state, state.copies[group][0].node)
+    target = placement.choose(turn, spec.slots, wish=near, home=home, avoid=avoid, evicting=True)
+    if not target:
+        return False
+    eviction.free_for(turn, target, spec.slots)
+    if not capacity.has_room(turn, target, spec.slots):
+        return None
+    if isinstance(migration.replicate(turn, Replicate(group, target)), Refusal):
+        return False
+    turn.count("prefetches")
+    return True

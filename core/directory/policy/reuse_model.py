@@ -1,0 +1,240 @@
+"""The online model behind the `adaptive` eviction policy: how long each class of chunk is worth
+keeping.
+
+Time is a logical clock that counts stored groups, so LRU keeps an unused group for about `capacity`
+ticks. Each chain lookup puts its chunks into classes, by how often the prefix was requested before
+and by how many chunks are new. The model measures, for each class and age, how many chunks are
+requested again, whether or not they are still cached. It then divides the capacity among the
+classes by hits per unit of capacity and time. The result is a `bonus` per class: its lifetime minus
+LRU's.
+
+Without observations every bonus is 0, which is LRU. A shadow LRU scales the bonuses down while they
+lose hits. Memory and work are bounded by the constants below. Floating-point operations are basic
+ones in a fixed order, so results are the same on every platform.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Sequence
+from math import fsum
+from typing import Final
+
+from attrs import define, field
+
+from pinfold.core.evolve import evolve
+from pinfold.core.ids import GroupId
+
+EPOCHS_PER_TURNOVER: Final = 4
+EPOCH_MIN: Final = 64
+"""Stored groups per epoch in a very small cache."""
+AGES: Final = 64
+"""Epochs for which a chunk is observed."""
+HISTORY_MAX: Final = 2**18
+"""Observed chunks. A cache that would need more is sampled by group ID."""
+DECAY: Final = 1 - 1 / (2 * AGES)
+"""Weight that old observations keep at each epoch."""
+PRIOR_REQUESTS: Final = 8
+"""Returning requests at one age at which a class's own rate weighs as much as the rate of all
+classes.
+"""
+TRUST_MIN: Final = 0.1
+TRUST_STEP: Final = 0.3
+
+Kind = tuple[bool, int, int]
+"""A class: whether the chunk is new, and on logarithmic scales its prefix's earlier requests and
+the request's new chunks.
+"""
+
+
+@define
+class Observations:
+    """Counts of one class, by age in epochs. `open`: chunks that have not been requested again."""
+
+    open: list[int] = field(factory=lambda: [0] * AGES)
+    hits: list[float] = field(factory=lambda: [0.0] * AGES)
+    survived: list[float] = field(factory=lambda: [0.0] * AGES)
+
+
+@define
+class ReuseModel:
+    """`history` maps an observed chunk to the epoch, class and count of its latest request, oldest
+    first.
+    """
+
+    history: OrderedDict[GroupId, tuple[int, Kind, int]] = field(factory=OrderedDict)
+    classes: dict[Kind, Observations] = field(factory=dict)
+    bonus: dict[Kind, int] = field(factory=dict)
+    epoch: int = 0
+    epoch_began: int = 0
+    epochs_weight: float = 0.0
+    """Sampled ticks behind the observations, decayed like them."""
+    sampling: int = 1
+    """One chunk in this many is observed."""
+    hits: float = 0.0
+    squares: float = 0.0
+    """Sum of squared hits per request. The chunks of a request return together, so they count as
+    one piece of evidence.
+    """
+    shadow: OrderedDict[GroupId, None] = field(factory=OrderedDict)
+    """The observed chunks that LRU would hold."""
+    shadow_max: int = 0
+    gains: int = 0
+    losses: int = 0
+    """Hits of this epoch that only the cache had, and that only LRU would have had."""
+    trust: float = 0.5
+    """Scales all bonuses. It falls while LRU would do better."""
+
+    def copy(self) -> ReuseModel:
+        classes = {
+            kind: Observations(o.open.copy(), o.hits.copy(), o.survived.copy())
+            for kind, o in self.classes.items()
+        }
+        return evolve(self, history=self.history.copy(), classes=classes, shadow=self.shadow.copy())
+
+    def observe(self, chain: Sequence[GroupId], cached: Sequence[int]) -> list[tuple[int, int]]:
+        """Record one request. `cached` is each chunk's request count as the cache knows it, 0 if it
+        is not cached.
+
+        Returns each chunk's bonus and new request count.
+        """
+        history, counts, most = self.history, list(cached), 0
+        hits = len(history)
+        for at in reversed(range(len(chain))):
+            before = history.pop(chain[at], None)
+            if before is not None:
+                self._close(before, hit=True)
+                most = max(most, before[2])
+            # A prefix was requested at least as often as its extension.
+            most = counts[at] = max(most, counts[at])
+        hits -= len(history)
+        self.hits, self.squares = self.hits + hits, self.squares + hits * hits
+        new = counts.count(0)
+        turn = counts[-new - 1] if new < len(chain) else 0
+        growth = min(3, new.bit_length() // 2)
+        results = []
+        for group, count in zip(chain, counts, strict=True):
+            kind = (not count, min(6, (count or turn).bit_length()), growth)
+            results.append((self.bonus.get(kind, 0), count + 1))
+            if group not in history and (
+                self.sampling == 1 or int.from_bytes(group[-4:]) % self.sampling == 0
+            ):
+                history[group] = (self.epoch, kind, count + 1)
+                if kind not in self.classes:
+                    self.classes[kind] = Observations()
+                self.classes[kind].open[0] += 1
+        for _ in range(min(len(history), 2 * len(chain))):
+            if len(history) <= HISTORY_MAX and self.epoch - next(iter(history.values()))[0] < AGES:
+                break
+            self._close(history.popitem(last=False)[1], hit=False)
+        self._compare_with_lru(chain, cached)
+        return results
+
+    def _compare_with_lru(self, chain: Sequence[GroupId], cached: Sequence[int]) -> None:
+        shadow = self.shadow
+        for group, count in zip(reversed(chain), reversed(cached), strict=True):
+            if group in self.history:
+                self.gains += bool(count) and group not in shadow
+                self.losses += not count and group in shadow
+                shadow[group] = shadow.pop(group, None)
+        for _ in range(min(len(shadow) - self.shadow_max, 2 * len(chain))):
+            shadow.popitem(last=False)
+
+    def _close(self, entry: tuple[int, Kind, int], *, hit: bool) -> None:
+        age, observed = self.epoch - entry[0], self.classes[entry[1]]
+        if age < AGES:
+            observed.open[age] -= 1
+            observed.hits[age] += hit
+
+    def advance(self, clock: int, capacity: int) -> None:
+        """Start a new epoch and update the bonuses, if it is time. `capacity` is in groups."""
+        length, self.shadow_max = clock - self.epoch_began, capacity // self.sampling
+        if length < max(EPOCH_MIN, capacity // EPOCHS_PER_TURNOVER):
+            return
+        self.epoch, self.epoch_began = self.epoch + 1, clock
+        self.epochs_weight = DECAY * (self.epochs_weight + length / self.sampling)
+        self.hits, self.squares = DECAY * self.hits, DECAY * self.squares
+        self.sampling = 1 << (capacity * AGES // EPOCHS_PER_TURNOVER // HISTORY_MAX).bit_length()
+        for each in self.classes.values():
+            each.survived = [
+                DECAY * (old + new) for old, new in zip(each.survived, each.open, strict=True)
+            ]
+            each.hits = [DECAY * hits for hits in each.hits]
+            each.open = [0, *each.open[:-1]]
+        length = max(EPOCH_MIN, capacity // EPOCHS_PER_TURNOVER)
+        lifetimes = self._lifetimes(capacity / length) if self.epoch > EPOCHS_PER_TURNOVER else {}
+        lead = (self.gains - self.losses) / (
+            1 + self.gains + self.losses + self.squares / (1 + self.hits)
+        )
+        self.trust, self.gains, self.losses = (
+            min(1.0, max(TRUST_MIN, self.trust + TRUST_STEP * lead)),
+            0,
+            0,
+        )
+        self.bonus = {
+            kind: int(self.trust * (epochs * length - capacity))
+            for kind, epochs in lifetimes.items()
+        }
+
+    def _lifetimes(self, budget: float) -> dict[Kind, float]:
+        """Lifetimes in epochs that give the most hits within `budget`, the capacity in units of one
+        epoch's ticks.
+        """
+        classes = self.classes.values()
+        hits = list(map(fsum, zip(*[each.hits for each in classes], strict=True)))
+        survived = map(fsum, zip(*[each.survived for each in classes], strict=True))
+        prior = PRIOR_REQUESTS * (1 + self.squares) / (1 + self.hits)
+        if self.hits < prior:
+            return {}
+        pooled = [hit / (1 + hit + rest) for hit, rest in zip(hits, survived, strict=True)]
+        steps = []
+        for kind, each in self.classes.items():
+            arrivals = (each.hits[0] + each.survived[0]) / self.epochs_weight
+            rates = _rates(each, pooled, prior)
+            budget -= arrivals * (1 - rates[0]) / 2
+            steps += [
+                (-gain / cost, until, kind, arrivals * cost)
+                for gain, cost, until in _extensions(rates)
+                if gain > 0
+            ]
+        lifetimes = dict.fromkeys(self.classes, 0.5)
+        for _, until, kind, cost in sorted(steps):
+            if cost >= budget:
+                lifetimes[kind] += (until - lifetimes[kind]) * budget / cost if budget > 0 else 0
+                break
+            lifetimes[kind] = until
+            budget -= cost
+        return lifetimes
+
+
+def _rates(observed: Observations, pooled: list[float], prior: float) -> list[float]:
+    """The chance of a hit at each age.
+
+    With little data it is the rate of all classes, scaled to this one.
+    """
+    expected = [
+        (hit + rest) * rate
+        for hit, rest, rate in zip(observed.hits, observed.survived, pooled, strict=True)
+    ]
+    scale = (fsum(observed.hits[1:]) + prior) / (fsum(expected[1:]) + prior)
+    return [
+        min(0.9999, rate * (hit + prior) / (mean + prior / scale))
+        for hit, mean, rate in zip(observed.hits, expected, pooled, strict=True)
+    ]
+
+
+def _extensions(rates: list[float]) -> list[tuple[float, float, float]]:
+    """Successive extensions of a lifetime as (hits, occupancy, new lifetime), merged so that each
+    pays less than the last.
+    """
+    found: list[tuple[float, float, float]] = []
+    left = 1 - rates[0]
+    for age in range(1, AGES):
+        gain = left * rates[age]
+        cost = left - gain / 2
+        left -= gain
+        while found and gain * found[-1][1] >= found[-1][0] * cost:
+            earlier = found.pop()
+            gain, cost = gain + earlier[0], cost + earlier[1]
+        found.append((gain, cost, age + 0.5))
+    return found

@@ -1,0 +1,143 @@
+"""Tenant limits at the directory: it stores them, paces puts, and divides each read limit among the
+nodes.
+
+A node accepts data only for a reserved copy, so pacing `Create` limits writes on all nodes and
+connections, and a waiting put occupies neither space nor buffers. Reads bypass the directory, so
+nodes throttle them (`pinfold/loops/isolation.py`).
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from attrs import asdict
+
+from pinfold.core import effects
+from pinfold.core.answers import ItemAnswer, LimitsSet
+from pinfold.core.commands import Create, SetLimits
+from pinfold.core.directory.context import Turn
+from pinfold.core.directory.records import quotas
+from pinfold.core.directory.state import DirectoryState
+from pinfold.core.errors import Refusal
+from pinfold.core.evolve import evolve
+from pinfold.core.ids import SLOT_BYTES, GroupId, NodeName
+from pinfold.core.limits import OTHERS, PRIORITIES, THROTTLED, WHOLE, TenantLimits, limits_of
+
+TENANTS_MAX: Final = 256
+BURST_MS: Final = 100
+TICKETS_MAX: Final = 65_536
+TICKET_MS: Final = 3_000
+"""How long a ticket stays valid after its time; longer than a client's backoff."""
+NS: Final = 1_000_000
+
+
+def set_limits(turn: Turn, body: SetLimits) -> ItemAnswer | Refusal:
+    state, tenant = turn.state, body.tenant
+    if turn.tenant:
+        return Refusal("Forbidden", "a tenant's key cannot change limits", check="all_tenants")
+    before = state.tenants.get(tenant, TenantLimits(tenant))
+    after = evolve(
+        before, **{name: value for name, value in asdict(body).items() if value is not None}
+    )
+    if why := _why_invalid(turn, after):
+        return Refusal("BadRequest", why, check="limits")
+    if after != before:
+        turn.next_revision()
+        state.tenants[tenant] = after
+        if after == TenantLimits(tenant):
+            del state.tenants[tenant]
+            state.throttled.pop(tenant, None)
+        turn.persist.append((effects.TENANTS, tenant, state.tenants.get(tenant)))
+    if after.write_bytes_per_s != before.write_bytes_per_s:
+        state.paced = {
+            name: until for name, until in state.paced.items() if tenant not in (name, OTHERS)
+        }
+        state.tickets = {
+            key: due for key, due in state.tickets.items() if tenant not in (key[0], OTHERS)
+        }
+    if (after.quota_bytes, after.records) != (before.quota_bytes, before.records):
+        state.recounting = GroupId(b"")
+        turn.wake(turn.now)
+    return LimitsSet(after, turn.revision)
+
+
+def _why_invalid(turn: Turn, limits: TenantLimits) -> str:
+    table, tenant = turn.state.tenants, limits.tenant
+    if not 0 < len(tenant.encode("utf-8", "surrogatepass")) <= turn.config.name_chars_max:
+        return f"limits need a tenant name of 1 to {turn.config.name_chars_max} bytes"
+    for name, value in asdict(limits).items():
+        if isinstance(value, int) and not 0 <= value <= 2**60:
+            return f"{name} must be between 0 and 2^60, got {value}"
+    if limits.priority not in ("", *PRIORITIES):
+        return f"unknown priority {limits.priority[:80]!r}: choose one of {', '.join(PRIORITIES)}"
+    if 0 < limits.quota_bytes < SLOT_BYTES:
+        return f"a quota must be at least {SLOT_BYTES} bytes, got {limits.quota_bytes}"
+    if limits.records and not quotas.quota_of(turn.config, tenant, table | {tenant: limits}):
+        return "a record limit is part of a quota: set a quota too"
+    return (
+        f"at most {TENANTS_MAX} tenants can have limits"
+        if tenant not in table and len(table) >= TENANTS_MAX
+        else ""
+    )
+
+
+def pace(turn: Turn, body: Create) -> Refusal | None:
+    """Refuse a put that is ahead of its tenant's write bandwidth.
+
+    It gets a ticket for a later time, so puts start in arrival order after one retry. A put that
+    would time out first gets none, and uses no bandwidth.
+    """
+    state, tenant = turn.state, body.spec.key.tenant
+    rate = limits_of(state.tenants, tenant).write_bytes_per_s
+    if not rate:
+        return None
+    due = state.tickets.get((tenant, body.spec.group))
+    if due is None:
+        start_ns = max(state.paced.get(tenant, 0), (turn.now - BURST_MS) * NS)
+        due = start_ns // NS
+        patience = min(body.write_ms or turn.config.write_ms, turn.config.write_ms) * 9 // 10
+        if due <= turn.now or (due <= turn.now + patience and len(state.tickets) < TICKETS_MAX):
+            state.tickets[tenant, body.spec.group] = due
+            state.paced[tenant] = start_ns + body.spec.size_bytes * 1_000 * NS // rate
+        elif body.write_ms <= turn.config.write_ms:
+            due = max(due, turn.now + body.write_ms)
+    if due <= turn.now:
+        return None
+    reason = "RateLimited" if body.wait else "NoSpace"  # which older clients retry
+    detail = f"tenant {tenant!r} may write {rate} bytes per second (`pinfold limits`)"
+    return Refusal(reason, detail, check=THROTTLED, retry_after_ms=due - turn.now)
+
+
+def expire(turn: Turn) -> None:
+    state = turn.state
+    state.tickets = {key: due for key, due in state.tickets.items() if due + TICKET_MS > turn.now}
+    state.paced = {
+        tenant: until for tenant, until in state.paced.items() if until > (turn.now - BURST_MS) * NS
+    }
+
+
+def count_throttled(state: DirectoryState, tenant: str, requests: int = 1) -> None:
+    name = tenant if tenant in state.tenants else OTHERS
+    if name in state.tenants and 0 < requests < 2**32:
+        state.throttled[name] = state.throttled.get(name, 0) + requests
+
+
+def shares_of(state: DirectoryState, node: NodeName) -> tuple[tuple[str, int], ...]:
+    """A node's max-min fair part of each read limit.
+
+    Idle nodes keep 5% between them, so that a first read can start.
+    """
+    nodes = sum([each.alive for each in state.nodes.values()])
+    floor = WHOLE // (20 * nodes)
+    demands: dict[str, dict[NodeName, int]] = {OTHERS: {}}
+    for name, link in state.links.items():
+        for tenant, demand, _ in link.demands:
+            demands.setdefault(tenant, {})[name] = max(demand, floor)
+    shares = []
+    for tenant, wanted in demands.items():
+        left, own = WHOLE - floor * (nodes - len(wanted)), floor
+        for served, name in enumerate(sorted(wanted, key=wanted.__getitem__)):
+            share = min(wanted[name], left // (len(wanted) - served))
+            left, own = left - share, share if name == node else own
+        shares.append((tenant, own + left // nodes))
+    return tuple(shares)

@@ -1,0 +1,137 @@
+"""Records uses of groups and chains. `ranking.py` turns these statistics into the eviction order.
+
+They are soft state. So that a restart keeps the order approximately, the tail of a chain has the
+revision of its last use saved in its record, at most `SAVES_PER_TURNOVER` times while the cache
+turns over once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import islice
+from typing import Final
+
+from pinfold.core import effects
+from pinfold.core.directory.context import Turn
+from pinfold.core.directory.policy.policies import ADAPTIVE
+from pinfold.core.directory.state import UNUSED, DirectoryState, GroupRecord
+from pinfold.core.ids import GroupId
+
+ANNOUNCED_MAX: Final = 65_536
+ANNOUNCED_MS: Final = 60_000
+"""How long a chunk that a lookup missed keeps its position in that chain, for the store that
+follows.
+"""
+SAVES_PER_TURNOVER: Final = 8
+SAVE_TICKS_MIN: Final = 32
+
+
+def touch(turn: Turn, *groups: GroupId, times: int = 1) -> None:
+    """Record a use of each group."""
+    state = turn.state
+    for group in groups:
+        state.touches += 1
+        _use(turn, group, state.touches, times, None)
+
+
+def _use(
+    turn: Turn, group: GroupId, number: int, times: int, learned: tuple[int, int] | None
+) -> None:
+    state = turn.state
+    clock = state.placed
+    _, _, count, value, bonus, requests = state.access.get(group, UNUSED)
+    if group not in state.children:
+        period = max(SAVE_TICKS_MIN, 1 << (len(state.groups) // SAVES_PER_TURNOVER).bit_length())
+        if (value - bonus) // period != clock // period:
+            state.unsaved[group] = turn.revision
+            turn.wake(turn.now + turn.config.repair_ms)
+    bonus, requests = learned or (bonus, requests)
+    state.access[group] = (number, turn.now, count + times, clock + bonus, bonus, requests)
+    state.unranked[group] = None
+
+
+def stored(turn: Turn, group: GroupId) -> None:
+    """Record a new group. A chunk that a lookup announced ranks with that lookup's chain."""
+    state = turn.state
+    state.placed += 1
+    state.touches += 1
+    access = state.announced.pop(group, None)
+    if access is None or turn.now - access[1] > ANNOUNCED_MS:
+        access = (state.touches, 0, 0, state.placed, 0, 0)
+    state.access[group] = (access[0], turn.now, 1, access[3], access[4], access[5])
+    state.unranked[group] = None
+
+
+def use_chain(turn: Turn, chain: Sequence[GroupId], usable: int) -> None:
+    """Record one request for a chain, of which the first `usable` chunks are readable.
+
+    Heads become more recent than tails.
+    """
+    state = turn.state
+    turn.count("prefix_chunks", len(chain))
+    turn.count("prefix_hits", usable)
+    if turn.tenant:
+        chain = [
+            group
+            for group in chain
+            if group not in state.groups or state.groups[group].spec.key.tenant == turn.tenant
+        ]
+    access, announced = state.access, state.announced
+    known = [access.get(group) or announced.get(group, UNUSED) for group in chain]
+    is_retry = bool(chain) and chain[-1] in announced and turn.now - known[-1][1] <= ANNOUNCED_MS
+    if turn.config.eviction == ADAPTIVE and not is_retry:
+        state.reuse.advance(state.placed, capacity_in_groups(turn))
+        learned = state.reuse.observe(chain, [one[5] for one in known])
+    else:
+        learned = [one[4:] for one in known]
+    state.touches += len(chain)
+    for at, (group, (bonus, requests)) in enumerate(zip(chain, learned, strict=True)):
+        if group in state.groups:
+            _use(turn, group, state.touches - at, 1, (bonus, requests))
+        else:
+            announced[group] = (
+                state.touches - at,
+                turn.now,
+                at,
+                state.placed + bonus,
+                bonus,
+                requests,
+            )
+    while len(announced) > ANNOUNCED_MAX:
+        announced.popitem(last=False)
+
+
+def capacity_in_groups(turn: Turn) -> int:
+    """How many groups of the present mean size the cluster can hold."""
+    state, config = turn.state, turn.config
+    slots = sum(
+        [node.capacity for node in state.nodes.values() if node.alive and not node.draining]
+    )
+    slots += (
+        sum([store.capacity for store in config.stores if store.overflow]) if config.spill else 0
+    )
+    return min(config.groups_max, slots * len(state.group_of) // max(1, sum(state.used.values())))
+
+
+def save(turn: Turn) -> None:
+    """Write a batch of last uses into their records."""
+    state = turn.state
+    for group in list(islice(state.unsaved, turn.config.housekeeping_items)):
+        used = state.last_used[group] = state.unsaved.pop(group)
+        turn.persist.append(
+            (effects.GROUPS, group, GroupRecord(state.groups[group], state.copies[group], used))
+        )
+
+
+def recover(state: DirectoryState) -> None:
+    """At the start of a term, order all groups by their saved last use, or else by their
+    creation.
+    """
+    saved, now = state.last_used, state.meta.clock_ms
+    groups = sorted(
+        state.groups.values(), key=lambda group: max(group.created, saved.get(group.id, 0))
+    )
+    state.access = {
+        group.id: (number, now, 0, number, 0, 0) for number, group in enumerate(groups, 1)
+    }
+    state.touches = state.placed = state.reuse.epoch_began = len(groups)

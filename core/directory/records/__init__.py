@@ -1,0 +1,1 @@
+"""The safety protocol: the transition table, and every change to a group's record."""

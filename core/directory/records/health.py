@@ -1,0 +1,72 @@
+"""Interprets the symptoms that nodes report.
+
+They are preferences: with no healthy alternative, a sick part is still used.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from pinfold.core.directory.state import DirectoryState
+from pinfold.core.ids import NodeName
+from pinfold.core.reports import Part, Symptom
+
+OF_THE_NODE: Final = (Part.INBOUND, Part.DISK, Part.LATENCY)
+"""Most severe first."""
+
+
+def has(state: DirectoryState, node: NodeName, *parts: Part, subject: str = "") -> bool:
+    link = state.links.get(node)
+    return (
+        link is not None
+        and bool(link.symptoms)
+        and any(one.part in parts and one.subject == subject for one in link.symptoms)
+    )
+
+
+def is_avoided(state: DirectoryState, node: NodeName) -> bool:
+    """Whether new copies should go elsewhere.
+
+    Unless the node is unreachable, half of the nodes must be healthier: under a general overload,
+    avoiding the busy ones would only overload the rest.
+    """
+    others = [
+        name for name, link in state.links.items() if link.ready and not state.nodes[name].draining
+    ]
+    for rank, part in enumerate(OF_THE_NODE, 1):
+        if has(state, node, part):
+            healthier = sum([not has(state, name, *OF_THE_NODE[:rank]) for name in others])
+            return healthier > 0 and (part is Part.INBOUND or 2 * healthier >= len(others))
+    return False
+
+
+def store_fails(state: DirectoryState, node: NodeName, store: NodeName) -> bool:
+    return has(state, node, Part.STORE, subject=store)
+
+
+def cut_off_from(state: DirectoryState, source: NodeName) -> tuple[NodeName, ...]:
+    """The nodes that cannot fetch from a node or store."""
+    subject = state.nodes[source].address if source in state.nodes else source
+    return tuple(
+        [name for name in state.links if has(state, name, Part.PEER, Part.STORE, subject=subject)]
+    )
+
+
+def of_node(state: DirectoryState, node: NodeName) -> tuple[Symptom, ...]:
+    """A node's symptoms for `status`. Peers are named, and left out once their lease has
+    expired.
+    """
+    found: list[Symptom] = []
+    for one in state.links[node].symptoms if node in state.links else ():
+        if one.part is Part.PEER:
+            peers = [
+                peer.name
+                for peer in state.nodes.values()
+                if peer.alive and peer.address == one.subject
+            ]
+            found += [
+                Symptom(Part.PEER, peer, f"gets no response from node {peer}") for peer in peers
+            ]
+        else:
+            found.append(one)
+    return tuple(found)

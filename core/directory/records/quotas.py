@@ -1,0 +1,134 @@
+"""Quotas: the most slots and records that the copies of one tenant may have together.
+
+A group counts from its `Create` until it is evicted, and again for each replica and each retiring
+copy that a pin keeps. A tenant near its quota loses its own least valuable copies
+(`eviction.free_quota`), and no other tenant loses any.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from itertools import islice
+from typing import Final
+
+from pinfold.core.directory.context import Turn
+from pinfold.core.directory.records.indexes import add, ids_after
+from pinfold.core.directory.state import DirectoryConfig, DirectoryState, Group
+from pinfold.core.ids import EVICTED, EVICTING, INCOMING, REPLICA, RETIRING, SLOT_BYTES, GroupId
+from pinfold.core.limits import OTHERS, TenantLimits, limits_of
+
+RECOUNT_BATCHES: Final = 16
+
+
+def quota_of(
+    config: DirectoryConfig, tenant: str, limits: Mapping[str, TenantLimits] | None = None
+) -> int:
+    """In slots; 0: none. `limits`, which were set at run time, override the configuration."""
+    for wanted in (tenant, OTHERS) if limits or config.quotas else ():
+        if limits and wanted in limits and limits[wanted].quota_bytes:
+            return limits[wanted].quota_bytes // SLOT_BYTES
+        for name, slots in config.quotas:
+            if name == wanted:
+                return slots
+    return 0
+
+
+def records_of(state: DirectoryState, config: DirectoryConfig, tenant: str) -> int:
+    """The record limit of a tenant that has a quota.
+
+    By default, its share of the records is its share of the nodes' slots.
+    """
+    if records := limits_of(state.tenants, tenant).records:
+        return records
+    nodes = state.nodes.values()
+    most = min(
+        config.groups_max,
+        sum([node.copies_max or config.groups_max for node in nodes]) or config.groups_max,
+    )
+    share = (
+        most
+        * quota_of(config, tenant, state.tenants)
+        // max(1, sum([node.capacity for node in nodes]))
+    )
+    return max(1, min(share, 2**60))
+
+
+def exceeds(
+    state: DirectoryState,
+    config: DirectoryConfig,
+    tenant: str,
+    slots: int,
+    records: int,
+    mark: int = 1000,
+) -> bool:
+    """Would the tenant be above `mark` thousandths of its quota, with this much more?"""
+    quota = quota_of(config, tenant, state.tenants)
+    return quota > 0 and (
+        state.taken.get(tenant, 0) + slots > quota * mark // 1000
+        or state.records.get(tenant, 0) + records
+        > max(1, records_of(state, config, tenant) * mark // 1000)
+    )
+
+
+def counts(group: Group) -> bool:
+    return group.state is not EVICTING and group.state is not EVICTED
+
+
+def copies_counted(state: DirectoryState, group: Group) -> int:
+    """The target of a write or migration is the group itself."""
+    return counts(group) + sum(
+        [
+            copy.role is REPLICA
+            or (copy.role is INCOMING and copy.id != group.target)
+            or (copy.role is RETIRING and copy.id in state.pinned)
+            for copy in state.copies[group.id]
+        ]
+    )
+
+
+def count_all(state: DirectoryState, config: DirectoryConfig) -> None:
+    """At a start: only now it is known which tenants have quotas."""
+    state.taken, state.records, state.charged = {}, {}, {}
+    for group in state.groups.values() if config.quotas or state.tenants else ():
+        _charge(state, config, group)
+    state.crowding |= {
+        tenant: 0 for tenant in state.taken if exceeds(state, config, tenant, 0, 0, config.high)
+    }
+
+
+def _charge(state: DirectoryState, config: DirectoryConfig, group: Group) -> bool:
+    """Bring a group's part of its tenant's usage up to date. True: it has grown."""
+    tenant = group.spec.key.tenant
+    slots, records = state.charged.pop(group.id, (0, 0))
+    copies = copies_counted(state, group) if quota_of(config, tenant, state.tenants) else 0
+    if copies:
+        state.charged[group.id] = copies * group.spec.slots, copies
+    add(state.taken, tenant, copies * group.spec.slots - slots)
+    add(state.records, tenant, copies - records)
+    return copies * group.spec.slots > slots
+
+
+def follow(turn: Turn, group: Group) -> None:
+    """A record has changed, or a pin on a retiring copy has ended."""
+    if _charge(turn.state, turn.config, group):
+        _watch(turn, group.spec.key.tenant)
+
+
+def _watch(turn: Turn, tenant: str) -> None:
+    if exceeds(turn.state, turn.config, tenant, 0, 0, turn.config.high):
+        turn.state.crowding.setdefault(tenant, 0)
+        turn.wake(turn.now)
+
+
+def recount(turn: Turn, after: GroupId) -> None:
+    """A quota has changed: count and rank the next batch of groups, so that no step takes long."""
+    state = turn.state
+    some = list(
+        islice(ids_after(state.in_order, after), RECOUNT_BATCHES * turn.config.housekeeping_items)
+    )
+    for group in some:
+        _charge(state, turn.config, state.groups[group])
+        state.unranked[group] = None
+    state.recounting = some[-1] if some else None
+    for tenant in () if some else state.taken:
+        _watch(turn, tenant)

@@ -1,0 +1,1 @@
+"""Reconciliation of the records with nodes and shared stores, also after a restore."""

@@ -1,0 +1,992 @@
+"""The thread-safe client library.
+
+    with pinfold.connect("tcp://127.0.0.1:5555", near="n1") as cache:
+        cache.put_cache(key, blocks)
+        got = cache.get_cache(key)                     # got.data: one verified buffer per block
+        pinned = cache.pin_cache(key)                  # stays in place until unpin_cache(pinned.hold)
+
+`Connection` describes the common parameters and errors. `connect_async` provides the asyncio
+client.
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import weakref
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import contextmanager
+from difflib import get_close_matches
+from functools import partial
+from pathlib import Path
+from types import TracebackType
+from typing import Any, Final, Self, TypeVar
+
+import attrs
+
+from pinfold.client import calls, chains
+from pinfold.client.advice import COSTS, Advice, Costs, Worker, advise, where
+from pinfold.client.calls import Group, Request
+from pinfold.client.cells.loop import CellLoop, CellNearby
+from pinfold.client.device import choose_checksum
+from pinfold.client.futures import Filling
+from pinfold.client.loop import GRACE_MS, Loop
+from pinfold.client.shared_memory import Nearby
+from pinfold.client.writer import Writer
+from pinfold.core import answers as a
+from pinfold.core import commands as c
+from pinfold.core.client.calls import Ask, BeginGroup, Done, GetGroup, GotGroup, Op, PutDone
+from pinfold.core.client.state import ClientConfig, Degradation
+from pinfold.core.errors import WorldError
+from pinfold.core.ids import NO_COPY, CopyId, HoldId, Key, MovePolicy, NodeName, Peer, Tier
+from pinfold.core.requests import NodeStatus
+from pinfold.loops.client import Answer, CallFailed, LoopWire
+from pinfold.settings import KEYS, ClientSettings
+from pinfold.settings.addresses import canonical
+from pinfold.settings.cells import entries_of, names_cells, read_cells
+from pinfold.settings.host import host_label
+from pinfold.settings.keys import client_key
+from pinfold.transport.base import LIMITS as WIRE
+from pinfold.transport.keys import KeyPair, identity_of, key_of
+
+T = TypeVar("T")
+CLOSE_MS: Final = 2_000
+"""Time allowed for releasing holds on close. Session lease expiry releases the rest."""
+FILLED_IN: Final = ("client", "directories", "boot")
+OWN: Final = [name for name in attrs.fields_dict(ClientSettings) if name != "endpoints"]
+"""Settings of the connection that are not those of the state machine."""
+LIMITS: Final = {key.field: key for key in KEYS["client"].values() if key.name != "degradation"}
+
+
+def connect(
+    endpoints: str | Sequence[str],
+    *,
+    key: str | Path = "",
+    make_wire: Callable[[str], LoopWire] | None = None,
+    **config: Any,
+) -> Connection:
+    """Create a connection to a cluster. The directory is not contacted until the first call.
+
+    - `endpoints`: the directory's address, or those of a leader and its standbys, as a list or
+      separated by commas. A cell list (`a=ADDRESS,b=ADDRESS`, or `@FILE`) spans several clusters,
+      which are contacted at once.
+    - `key`: path of the access key file. For a `tcp://HOST:PORT#KEY` endpoint, the default is
+      `$PINFOLD_KEYS_FILE`.
+    - `make_wire`: builds the transport for a client identity, in the connection's thread. The
+      default is ZeroMQ.
+    - `config`: any `ClientConfig` field except `client`, `directories` and `boot`. `degradation`
+      may be given by name. Also `links_max`, and with a cell list `home`, `routing`, `route_by`,
+      `ask_others` and `cell_wait_ms`.
+
+    Raises TypeError for an unknown setting or a wrong type, ValueError for an out-of-range value or
+    an invalid endpoint, and WorldError if the transport cannot be created.
+    """
+    return Connection(start(endpoints, make_wire, config, key))
+
+
+def start(
+    endpoints: str | Sequence[str],
+    make_wire: Callable[[str], LoopWire] | None,
+    config: dict[str, Any],
+    key: str | Path = "",
+) -> Loop:
+    """Start the I/O thread of a new connection."""
+    token = os.urandom(8).hex()
+    addresses = (
+        [each.strip() for each in endpoints.split(",")] if isinstance(endpoints, str) else endpoints
+    )
+    if make_wire is None:
+        try:
+            endpoints = addresses = [
+                canonical(part) for address in addresses for part in address.split(",")
+            ]
+        except ValueError as error:
+            raise ValueError(
+                f"invalid endpoint: {error}; expected tcp://HOST:PORT, as printed by `pinfold up`"
+            ) from None
+    reached = sum(read_cells(addresses).values(), ()) if names_cells(addresses) else addresses
+    pair = client_key(key) if key or any(map(key_of, reached)) else None
+    identity = identity_of(token, pair)
+    settings = config_of(addresses, identity, token, config)
+    own = ClientSettings(**{name: config[name] for name in OWN if name in config})
+    if not names_cells(addresses) and own != ClientSettings(links_max=own.links_max):
+        raise ValueError(
+            "a home cell and routing options need a cell list as the endpoint: "
+            "NAME=tcp://HOST:PORT,NAME=..."
+        )
+    return open_loop(
+        settings, own, make_wire or partial(zmq_wire, key=pair, links_max=own.links_max)
+    )
+
+
+def open_loop(
+    config: ClientConfig, own: ClientSettings, make_wire: Callable[[str], LoopWire]
+) -> Loop:
+    """Connect to `config.directories`, which may be a cell list. Raises ValueError."""
+
+    def single(config: ClientConfig) -> Loop:
+        return Loop(config, partial(make_wire, config.client))
+
+    return (
+        CellLoop(config, config.directories, own, single)
+        if names_cells(config.directories)
+        else single(config)
+    )
+
+
+def zmq_wire(
+    identity: str, key: KeyPair | None = None, links_max: int = WIRE.links_max
+) -> LoopWire:
+    if not hasattr(select, "epoll"):
+        raise WorldError(
+            "connecting needs epoll and native threads, which gevent replaces: use thread or "
+            "asyncio workers"
+        )
+    try:
+        from pinfold.transport.zmq import ClientWire
+    except ImportError as error:
+        raise WorldError(f"connecting needs {error.name}: pip install 'pinfold[wire]'") from error
+    try:
+        return ClientWire(identity, key=key, limits=attrs.evolve(WIRE, links_max=links_max))
+    except OSError as error:
+        why = (
+            "a connection needs six file descriptors per node; raise `ulimit -n`, or share one "
+            "connection among threads"
+        )
+        raise WorldError(f"cannot connect: {error.strerror}: {why}") from error
+
+
+def config_of(
+    endpoints: str | Sequence[str], identity: str, token: str, values: dict[str, Any]
+) -> ClientConfig:
+    addresses = (endpoints,) if isinstance(endpoints, str) else tuple(endpoints)
+    if not addresses or not all(addresses):
+        raise ValueError("a connection needs the endpoint of a directory")
+    known = [each.name for each in attrs.fields(ClientConfig) if each.name not in FILLED_IN] + OWN
+    for name, value in values.items():
+        if name not in known:
+            close = ["home"] if name == "cell" else get_close_matches(name, known, 1)
+            raise TypeError(
+                f"unknown setting {name!r}" + (f"; did you mean {close[0]!r}?" if close else "")
+            )
+        limit = LIMITS.get(name)
+        if limit is not None and not isinstance(value, type(limit.default)):
+            raise TypeError(f"{name} takes {type(limit.default).__name__}, not {value!r}")
+        if limit is not None and type(value) is int and value < limit.low:
+            raise ValueError(f"{name} must be at least {limit.low}, not {value}")
+        if limit is not None and name in OWN and type(value) is int and value > limit.high:
+            raise ValueError(f"{name} must be at most {limit.high}, not {value}")
+    values = {name: value for name, value in values.items() if name not in OWN}
+    # The seed of the jitter in pauses: random, unless the caller gives one to have the same pauses
+    # each time.
+    values = {
+        "seed": int.from_bytes(os.urandom(8), "big"),
+        **values,
+        "host": values.get("host") or host_label(),
+    }
+    if isinstance(values.get("degradation"), str):
+        values["degradation"] = Degradation[values["degradation"].upper()]
+    return ClientConfig(Peer(identity), tuple(map(Peer, addresses)), token, **values)
+
+
+class Base:
+    """State shared by the synchronous and asyncio connections."""
+
+    def __init__(self, loop: Loop) -> None:
+        self._loop = loop
+        self._nearby = CellNearby(loop.router) if isinstance(loop, CellLoop) else Nearby(loop)
+        self._fillers = ThreadPoolExecutor(2, "pinfold-fill")  # starts no thread until it is used
+        # A named session is there to outlive us; a fresh one ends with us.
+        self._ends = not loop.config.session_name
+        self._finalizer = weakref.finalize(
+            self, loop.close, end_session=self._ends, timeout_ms=CLOSE_MS
+        )
+
+    @property
+    def config(self) -> ClientConfig:
+        """The connection's effective configuration."""
+        return self._loop.config
+
+    @property
+    def found_holds(self) -> tuple[a.HoldLine, ...]:
+        """Holds that the named session already had when it was opened, for example from a previous
+        process. This client should release them. The first command opens the session;
+        `release_request("")` opens it without other effects.
+        """
+        return self._loop.collect(lambda state: state.session.found)
+
+    @property
+    def lost_holds(self) -> tuple[HoldId, ...]:
+        """Holds that the directory has ended because their data or the session was lost, oldest
+        first.
+        """
+        return self._loop.collect(lambda state: state.lost_holds)
+
+    @property
+    def counters(self) -> dict[str, int]:
+        """Cumulative counters, such as `retries`, `stale_routes`, `breakers_opened` and
+        `failed.<reason>`.
+        """
+        each = self._loop.collect(lambda state: (dict(state.counters),))
+        return {
+            name: sum(one.get(name, 0) for one in each) for counters in each for name in counters
+        }
+
+    @property
+    def cells(self) -> dict[str, bool]:
+        """Each cell's name, and whether it responded to the latest probe.
+
+        Empty without a cell list.
+        """
+        cells = self._loop.router.cells if isinstance(self._loop, CellLoop) else {}
+        return {name: not cell.silent for name, cell in cells.items()}
+
+    def set_cells(self, endpoints: str | Sequence[str]) -> None:
+        """Replace the cell list.
+
+        Holds in removed cells end. Raises ValueError if the list is invalid or lacks the home cell.
+        """
+        if not isinstance(self._loop, CellLoop):
+            raise ValueError("this connection has no cell list: connect with NAME=tcp://HOST:PORT")
+        self._loop.set_cells(entries_of(endpoints))
+
+    def _survey(self, groups: Sequence[Group]) -> Request[a.Located]:
+        request = calls.locate(groups, False, False, "")
+        if isinstance(self._loop, CellLoop) and isinstance(request.op, Ask):
+            request.op = calls.AskEveryCell(request.op.query)
+        return request
+
+    def _beginning(
+        self,
+        key: Key,
+        sizes: int | Sequence[int],
+        node: str,
+        tier: Tier,
+        request: str,
+        keep_pin: bool,
+    ) -> BeginGroup:
+        group, each = (
+            calls.id_of(key),
+            (sizes,) * key.blocks if isinstance(sizes, int) else tuple(sizes),
+        )
+        spec = c.Spec(
+            group,
+            key,
+            each,
+            request=request,
+            checksum=choose_checksum(self._loop.device, group, tier),
+        )
+        return BeginGroup(spec, NodeName(node), tier, request, keep_pin)
+
+    def _writer(self, op: BeginGroup, begun: Done, timeout_ms: int) -> Writer:
+        submit, wait = (
+            partial(self._loop.submit, timeout_ms=timeout_ms),
+            partial(self._loop.wait, timeout_ms=timeout_ms),
+        )
+        return Writer(
+            op.spec, begun.value, submit, wait, keep_pin=op.keep_pin, device=self._loop.device
+        )
+
+    def _close(self, timeout_ms: int) -> None:
+        self._finalizer.detach()
+        self._loop.close(end_session=self._ends, timeout_ms=timeout_ms)
+        self._fillers.shutdown(wait=False)
+
+
+class Connection(Base):
+    """A connection to a cluster, created by `connect`. It is thread-safe, but cannot be used in a
+    forked child.
+
+    Common parameters:
+
+    - `group`: a block group's `Key`, or its 16-byte ID.
+    - `timeout_ms`: the call's timeout. 0 uses the connection's default.
+    - `near`: the preferred node to read from.
+    - `request`: a request ID that labels groups and holds, for `release_request` and `list_groups`.
+    - `keep_pin`: also pin the group. The caller must release the result's `hold` with
+      `unpin_cache`.
+    - `policy`: what to do if the group is migrating (see `MovePolicy`).
+    - `expected_epoch`: if nonzero, refuse the call unless the group has this epoch.
+
+    A call raises `CallFailed` if it is refused or times out, and `ConnectionEnded` (a `WorldError`)
+    if the connection is closed. The `await_*` calls return `outcome == "timeout"` if their
+    condition is not met in time.
+    """
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        self.close()
+
+    def close(self, *, timeout_ms: int = CLOSE_MS) -> None:
+        """End the session, release its holds and stop the I/O thread.
+
+        A named session stays open, and only its pending releases are sent. Calls in flight fail.
+        Idempotent.
+        """
+        self._close(timeout_ms)
+
+    def run(self, op: Op, *, timeout_ms: int = 0) -> Done:
+        """Run any operation of `pinfold.core.client.calls`.
+
+        The result includes the directory's term and revision.
+        """
+        done: Done = self._loop.wait(self._loop.submit(op, timeout_ms), timeout_ms)
+        return done
+
+    def _submit(self, requests: Sequence[Request[T]], timeout_ms: int) -> list[Answer]:
+        return self._loop.submit_all(
+            [(request.op, partial(self._finish, request)) for request in requests], timeout_ms
+        )
+
+    def _finish(self, request: Request[T], done: Done) -> T:
+        try:
+            return request.finish(done.value)
+        except BaseException:  # Ctrl-C, too
+            self._loop.give_back(done)
+            raise
+
+    def _run(self, request: Request[T], timeout_ms: int) -> T:
+        result = self._nearby.read(request)
+        if result is None:
+            result = self._loop.wait(self._submit([request], timeout_ms)[0], timeout_ms)
+        return result
+
+    def _run_all(self, requests: Sequence[Request[T]], timeout_ms: int) -> list[T | CallFailed]:
+        """An outcome for each; interrupted, all are given up."""
+        read = list(map(self._nearby.read, requests))
+        left = [request for request, got in zip(requests, read, strict=True) if got is None]
+        asked = self._ask_all(left, timeout_ms) if left else []
+        rest = iter(asked)
+        return [next(rest) if got is None else got for got in read]
+
+    def _ask_all(self, requests: Sequence[Request[T]], timeout_ms: int) -> list[T | CallFailed]:
+        answers, found = self._submit(requests, timeout_ms), list[T | CallFailed]()
+        try:
+            for answer in answers:
+                try:
+                    found.append(self._loop.wait(answer, timeout_ms))
+                except CallFailed as failed:
+                    # Which would keep the caller's buffers.
+                    found.append(failed.with_traceback(None))
+        except BaseException:
+            for answer in answers[len(found) :]:
+                self._loop.abandon(answer)
+            wait(answers, GRACE_MS / 1000)  # until then the caller's buffers are in use
+            for value in found:
+                self._loop.give_back(Done(value))
+            raise
+        return found
+
+    # ---- the six
+
+    def put_cache(
+        self,
+        key: Key,
+        blocks: Sequence[Any],
+        *,
+        node: str = "",
+        tier: Tier = Tier.DRAM,
+        request: str = "",
+        sequence: str = "",
+        keep_pin: bool = False,
+        block_ids: Sequence[str] = (),
+        parent: Group | None = None,
+        priority: int = 0,
+        recompute_cost: int = 0,
+        ttl_ms: int = 0,
+        checksum: str = "",
+        copies: int = 1,
+        timeout_ms: int = 0,
+    ) -> PutDone:
+        """Write a group, one buffer per block, and wait until it is readable. `created` is false if
+        it already existed.
+
+        `node` and `tier` are placement preferences. `parent` is the preceding group of a prefix
+        chain. `priority`, `recompute_cost` and `ttl_ms` are inputs to the eviction policy
+        (`directory.eviction`). `sequence` and `block_ids` are labels. `checksum` names the
+        algorithm; the default is the fastest one installed. With `copies`, the call returns when
+        that many nodes hold the group.
+
+        Do not modify the buffers until the call returns. Raises ValueError if they do not match the
+        key.
+        """
+        return self._run(
+            calls.put(
+                key,
+                blocks,
+                node=node,
+                tier=tier,
+                request=request,
+                sequence=sequence,
+                keep_pin=keep_pin,
+                block_ids=block_ids,
+                parent=parent,
+                priority=priority,
+                recompute_cost=recompute_cost,
+                ttl_ms=ttl_ms,
+                checksum=checksum,
+                copies=copies,
+                device=self._loop.device,
+            ),
+            timeout_ms,
+        )
+
+    def get_cache(
+        self,
+        group: Group,
+        *,
+        policy: MovePolicy = MovePolicy.SOURCE,
+        near: str = "",
+        blocks: Sequence[int] = (),
+        request: str = "",
+        keep_pin: bool = False,
+        timeout_ms: int = 0,
+        layout: object = None,
+        sizes: object = None,
+    ) -> GotGroup:
+        """Read a group, or only the block indexes in `blocks`, and verify the checksums. A cache
+        miss raises `CallFailed`.
+
+        `layout` and `sizes` are deprecated: verification no longer needs them.
+        """
+        request_ = calls.get(
+            group, policy=policy, near=near, blocks=blocks, request=request, keep_pin=keep_pin
+        )
+        return self._run(request_, timeout_ms)
+
+    def move_cache(
+        self,
+        group: Group,
+        target: str,
+        *,
+        allow_pinned: bool = False,
+        expected_epoch: int = 0,
+        deadline_ms: int = 0,
+        timeout_ms: int = 0,
+    ) -> a.MoveAccepted:
+        """Start migrating a group to a node or shared store.
+
+        Use `await_settled(group, move)` to wait for the migration.
+        """
+        body = c.Move(
+            calls.id_of(group), NodeName(target), allow_pinned, expected_epoch, deadline_ms
+        )
+        return self._run(calls.do(body, a.MoveAccepted), timeout_ms)
+
+    def evict_cache(
+        self, group: Group, *, expected_epoch: int = 0, wait: bool = False, timeout_ms: int = 0
+    ) -> a.EvictAccepted:
+        """Evict a group.
+
+        With `wait`, eviction is deferred until its write and holds end. `await_gone` waits for the
+        space.
+        """
+        return self._run(
+            calls.do(c.Evict(calls.id_of(group), expected_epoch, wait), a.EvictAccepted), timeout_ms
+        )
+
+    def pin_cache(
+        self,
+        group: Group,
+        *,
+        copy: CopyId = NO_COPY,
+        policy: MovePolicy = MovePolicy.SOURCE,
+        request: str = "",
+        near: str = "",
+        timeout_ms: int = 0,
+    ) -> a.Pinned:
+        """Pin a copy so that it stays on its node.
+
+        Read it with `read(route)` and release it with `unpin_cache(hold)`.
+        """
+        return self._run(calls.pin(group, copy, policy, request, near), timeout_ms)
+
+    def unpin_cache(self, hold: HoldId, *, timeout_ms: int = 0) -> a.Released:
+        """Release a pin."""
+        return self._run(calls.release(hold, c.Unpin), timeout_ms)
+
+    # ---- many at once: an outcome for each, in order; what can be asked for all of them is asked
+    # once
+
+    def put_many(
+        self,
+        groups: Iterable[tuple[Key, Sequence[Any]]],
+        *,
+        node: str = "",
+        tier: Tier = Tier.DRAM,
+        request: str = "",
+        keep_pin: bool = False,
+        ttl_ms: int = 0,
+        priority: int = 0,
+        recompute_cost: int = 0,
+        parents: Sequence[Group | None] | None = None,
+        copies: int = 1,
+        timeout_ms: int = 0,
+    ) -> list[PutDone | CallFailed]:
+        """Batched `put_cache`. Returns a result or a `CallFailed` for each `(key, blocks)` pair, in
+        order.
+
+        The batch is placed on one node if possible. `parents` gives each group's predecessor in its
+        chain.
+        """
+        prepare = partial(
+            chains.puts,
+            groups,
+            parents,
+            node=node,
+            tier=tier,
+            request=request,
+            keep_pin=keep_pin,
+            ttl_ms=ttl_ms,
+            priority=priority,
+            recompute_cost=recompute_cost,
+            copies=copies,
+            device=self._loop.device,
+        )
+        return self._run_all(prepare(), timeout_ms)
+
+    def find_prefix(self, chain: Sequence[Group], *, request: str = "", timeout_ms: int = 0) -> int:
+        """Return how many chunks from the start of a prompt's chain are cached, and refresh the
+        whole chain.
+
+        Call it once per request, with the chunks that the engine has in its own cache too. With
+        `request`, the cached chunks stay pinned until `release_request`.
+        """
+        return chains.prefix_length(
+            self.locate_chain(chain, request=request, timeout_ms=timeout_ms)
+        )
+
+    def locate_chain(
+        self,
+        chain: Sequence[Group],
+        *,
+        request: str = "",
+        new_request: bool = True,
+        timeout_ms: int = 0,
+    ) -> list[a.Route | None]:
+        """Like `find_prefix`, but return each chunk's location, or None for a missing one.
+
+        Pass `new_request=False` for further lookups of the same request, so that it counts once in
+        the statistics.
+        """
+        return [
+            route
+            for part in chains.lookups(chain, request, new_request)
+            for route in self._run(part, timeout_ms)
+        ]
+
+    def prefetch(self, groups: Sequence[Group], *, near: str = "", timeout_ms: int = 0) -> int:
+        """Start loading groups from SSD and shared stores into memory, and return how many of them
+        are cached in any tier.
+
+        This is a hint, and does not wait for the data. Groups from a shared store go to node
+        `near`, if given. `find_prefix` prefetches its prefix without this call.
+        """
+        return sum([self._run(part, timeout_ms) for part in chains.prefetches(groups, near)])
+
+    def load_prefix(
+        self, chain: Sequence[Group], buffers: Sequence[Any] | None = None, *, timeout_ms: int = 0
+    ) -> list[GotGroup]:
+        """Read chunks in parallel, into `buffers` if given, and return those before the first one
+        that could not be read.
+        """
+        results = self._run_all(chains.loads(chain, buffers), timeout_ms)
+        return chains.loaded_prefix(results)
+
+    def store_chain(
+        self,
+        chain: Sequence[Key],
+        chunks: Sequence[Sequence[Any]],
+        *,
+        start: int = 0,
+        timeout_ms: int = 0,
+        **options: Any,
+    ) -> list[PutDone | CallFailed]:
+        """Store `chunks` under the keys from `chain[start]` on, each linked to the key before it.
+
+        A chunk is a list of blocks. Options and results are those of `put_many`.
+        """
+        groups, parents = chains.linked(chain, chunks, start)
+        return self.put_many(groups, parents=parents, timeout_ms=timeout_ms, **options)
+
+    def get_many(
+        self, groups: Iterable[Group], *, near: str = "", timeout_ms: int = 0
+    ) -> list[GotGroup | CallFailed]:
+        """Batched `get_cache`. Returns a result or a `CallFailed` for each group, in order."""
+        return self._run_all([calls.get(group, near=near) for group in groups], timeout_ms)
+
+    def get_into(
+        self, group: Group, buffer: Any, *, near: str = "", timeout_ms: int = 0
+    ) -> GotGroup:
+        """Read a group into a writable buffer or tensor, or a list with one per block.
+
+        Tensors and arrays may be strided, and a block may be a (K, V) pair. The result's `data` are
+        host views, or empty for strided, paired and device tensors.
+
+        The data is verified on return. If the call raises, the contents are undefined. The buffer
+        is never written after the call ends. Raises ValueError if it is too small or does not match
+        the key's layout.
+        """
+        return self._run(calls.get_into(group, buffer, near), timeout_ms)
+
+    @contextmanager
+    def view(self, group: Group, *, near: str = "", timeout_ms: int = 0) -> Iterator[GotGroup]:
+        """Context manager for a verified zero-copy read from a same-host node's shared memory.
+        Falls back to a normal read.
+
+        `data` is valid only inside the `with` block. A view does not pin: if the memory was
+        reclaimed meanwhile, leaving the block raises CallFailed (`StaleCopy`), and anything derived
+        from the data must be discarded. For longer use, take a pin.
+        """
+        request = calls.get(group, near=near)
+        found = self._nearby.view(request.op) if isinstance(request.op, GetGroup) else None
+        if found is None:
+            yield self._run(request, timeout_ms)
+            return
+        got, is_there = found
+        yield got
+        if not is_there():
+            raise calls.stale_view(got)
+
+    def get_into_many(
+        self, groups: Iterable[tuple[Group, Any]], *, near: str = "", timeout_ms: int = 0
+    ) -> list[GotGroup | CallFailed]:
+        """Batched `get_into`.
+
+        Returns a result or a `CallFailed` for each `(group, buffer)` pair, in order.
+        """
+        return self._run_all(
+            [calls.get_into(group, buffer, near) for group, buffer in groups], timeout_ms
+        )
+
+    def pin_many(
+        self, groups: Iterable[Group], *, request: str = "", near: str = "", timeout_ms: int = 0
+    ) -> list[a.Pinned | CallFailed]:
+        """Batched `pin_cache`. Returns a result or a `CallFailed` for each group, in order."""
+        return self._run_all(
+            [calls.pin(group, NO_COPY, MovePolicy.SOURCE, request, near) for group in groups],
+            timeout_ms,
+        )
+
+    def locate_many(
+        self, groups: Sequence[Group], *, near: str = "", timeout_ms: int = 0
+    ) -> list[a.Route | a.Missing]:
+        """Return each group's current `Route`, which may become stale, or `Missing` if it is not
+        readable.
+        """
+        return self._run(calls.locate_many(groups, near), timeout_ms)
+
+    def begin(
+        self,
+        key: Key,
+        sizes: int | Sequence[int],
+        *,
+        node: str = "",
+        tier: Tier = Tier.DRAM,
+        request: str = "",
+        keep_pin: bool = False,
+        timeout_ms: int = 0,
+    ) -> Writer:
+        """Start a streaming write.
+
+        `sizes` is the size in bytes of each block, or one size for all. `timeout_ms` covers the
+        whole write.
+        """
+        op = self._beginning(key, sizes, node, tier, request, keep_pin)
+        return self._writer(op, self.run(op, timeout_ms=timeout_ms), timeout_ms)
+
+    # ---- without waiting: the future's `result` is what the call would have given
+
+    def submit_put(
+        self, key: Key, blocks: Sequence[Any], *, timeout_ms: int = 0, **options: Any
+    ) -> Future[PutDone]:
+        """Non-blocking `put_cache`.
+
+        Do not modify the buffers until the future is done, even after cancelling it.
+        """
+        return self._loop.watch(
+            self._submit([calls.put(key, blocks, device=self._loop.device, **options)], timeout_ms)[
+                0
+            ]
+        )
+
+    def submit_get(self, group: Group, *, near: str = "", timeout_ms: int = 0) -> Future[GotGroup]:
+        """Non-blocking `get_cache`."""
+        return self._loop.watch(self._submit([calls.get(group, near=near)], timeout_ms)[0])
+
+    def submit_get_into(
+        self, group: Group, buffer: Any, *, near: str = "", timeout_ms: int = 0
+    ) -> Future[GotGroup]:
+        """Non-blocking `get_into`.
+
+        The future is done only when the buffer is filled, or the call has failed.
+        """
+        request, future = calls.get_into(group, buffer, near), Filling(self._fillers)
+
+        def read() -> GotGroup | None:
+            got = self._nearby.read(request)
+            if got is None:
+                future.follow(self._submit([request], timeout_ms)[0])
+            return got
+
+        if self._loop.shared or self._loop.device is not None:
+            future.attempt(read)
+        else:
+            future.follow(self._submit([request], timeout_ms)[0])
+        return self._loop.watch(future)
+
+    def fileno(self) -> int:
+        """Return a file descriptor for polling.
+
+        It becomes readable when a submitted call completes; see `ended`.
+        """
+        return self._loop.fileno()
+
+    def ended(self) -> list[Future[Any]]:
+        """Return the futures that completed since the previous call.
+
+        Tracking starts with the first call of `fileno`.
+        """
+        return self._loop.take_ended()
+
+    # ---- holds
+
+    def pin_prefix(
+        self, groups: Sequence[Group], *, request: str = "", near: str = "", timeout_ms: int = 0
+    ) -> a.PrefixPinned:
+        """Pin the longest readable prefix of `groups`, which may be empty."""
+        return self._run(calls.pin_prefix(groups, request, near), timeout_ms)
+
+    def ref(self, group: Group, *, request: str = "", timeout_ms: int = 0) -> a.Referred:
+        """Take a ref, which prevents eviction but allows migration. Release it with
+        `unref(hold)`.
+        """
+        return self._run(calls.do(c.Ref(calls.id_of(group), request), a.Referred), timeout_ms)
+
+    def unref(self, hold: HoldId, *, timeout_ms: int = 0) -> a.Released:
+        """Release a ref."""
+        return self._run(calls.release(hold, c.Unref), timeout_ms)
+
+    def release_request(self, request: str, *, timeout_ms: int = 0) -> a.RequestReleased:
+        """Release all holds that this session took for `request`."""
+        return self._run(calls.do(c.ReleaseRequest(request), a.RequestReleased), timeout_ms)
+
+    def batch(self, bodies: Sequence[c.Body], *, timeout_ms: int = 0) -> tuple[a.ItemAnswer, ...]:
+        """Apply several commands in one step, in order.
+
+        Each has its own response, which may be `Refused`.
+        """
+        return self._run(calls.batch(bodies), timeout_ms)
+
+    # ---- places
+
+    def read(
+        self,
+        route: a.Route,
+        *,
+        blocks: Sequence[int] = (),
+        timeout_ms: int = 0,
+        layout: object = None,
+    ) -> GotGroup:
+        """Read using the route of a pin.
+
+        A stale route fails with `StaleCopy`: pin the group again. `layout` is deprecated.
+        """
+        return self._run(calls.read(route, blocks), timeout_ms)
+
+    def locate(
+        self,
+        groups: Sequence[Group],
+        *,
+        prefix: bool = True,
+        touch: bool = True,
+        near: str = "",
+        timeout_ms: int = 0,
+    ) -> a.Located:
+        """Look up the routes of the longest readable prefix of `groups`, or of all readable groups
+        if `prefix` is false. Routes may become stale. With `touch`, the lookup counts as an access
+        for eviction.
+        """
+        return self._run(calls.locate(groups, prefix, touch, near), timeout_ms)
+
+    def advise(
+        self,
+        groups: Sequence[Group],
+        workers: Sequence[Worker],
+        *,
+        policy: str = "cost",
+        costs: Costs = COSTS,
+        number: int = 0,
+        decode_tokens: int = 0,
+        current: str = "",
+        timeout_ms: int = 0,
+    ) -> list[Advice]:
+        """Rank `workers`, best first, for a request whose prompt is the prefix chain `groups`.
+
+        See `pinfold.advise`.
+        """
+        ids = [calls.id_of(group) for group in groups]
+        stored = where(self._run(self._survey(ids), timeout_ms))
+        return advise(
+            ids,
+            workers,
+            stored,
+            policy=policy,
+            costs=costs,
+            number=number,
+            decode_tokens=decode_tokens,
+            current=current,
+        )
+
+    def cancel_move(self, group: Group, move: CopyId, *, timeout_ms: int = 0) -> a.MoveCancelled:
+        """Cancel a migration that has not committed yet."""
+        return self._run(
+            calls.do(c.CancelMove(calls.id_of(group), move), a.MoveCancelled), timeout_ms
+        )
+
+    def replicate(
+        self, group: Group, target: str = "", *, deadline_ms: int = 0, timeout_ms: int = 0
+    ) -> a.ReplicaAccepted:
+        """Start creating a read replica on `target`, or on a node that the directory chooses.
+
+        `describe` shows its progress.
+        """
+        body = c.Replicate(calls.id_of(group), NodeName(target), deadline_ms)
+        return self._run(calls.do(body, a.ReplicaAccepted), timeout_ms)
+
+    def drop_replica(self, group: Group, copy: CopyId, *, timeout_ms: int = 0) -> a.ReplicaDropped:
+        """Delete a read replica."""
+        return self._run(
+            calls.do(c.DropReplica(calls.id_of(group), copy), a.ReplicaDropped), timeout_ms
+        )
+
+    def drain(self, node: str, *, on: bool = True, timeout_ms: int = 0) -> a.DrainAccepted:
+        """Start moving all groups off a node (see `await_drained`).
+
+        With `on=False`, return the node to service.
+        """
+        return self._run(calls.do(c.Drain(NodeName(node), on), a.DrainAccepted), timeout_ms)
+
+    def set_limits(
+        self,
+        tenant: str,
+        *,
+        read_bytes_per_s: float | str | None = None,
+        write_bytes_per_s: float | str | None = None,
+        requests_per_s: int | None = None,
+        priority: str | None = None,
+        quota_bytes: float | str | None = None,
+        records: int | None = None,
+        timeout_ms: int = 0,
+    ) -> a.LimitsSet:
+        """Change a tenant's limits, or with `*` the defaults.
+
+        None keeps a limit, and 0 or "" removes it. `priority` is "high", "normal" or "low".
+        `status().limits` lists them.
+        """
+        body = calls.limits(
+            tenant,
+            read_bytes_per_s,
+            write_bytes_per_s,
+            requests_per_s,
+            priority,
+            quota_bytes,
+            records,
+        )
+        return self._run(calls.do(body, a.LimitsSet), timeout_ms)
+
+    def purge(
+        self, tenant: str, model: str = "", *, revision: str = "", timeout_ms: int = 0
+    ) -> a.PurgeAccepted:
+        """Evict all groups of a tenant, or those of one model or revision, even if being written,
+        held or unreachable. The revision NAME also matches `NAME#VARIANT`. See `await_purged`.
+        """
+        return self._run(calls.do(c.Purge(tenant, model, revision), a.PurgeAccepted), timeout_ms)
+
+    # ---- waiting: until it has happened, or `timeout_ms` (`outcome` "timeout")
+
+    def await_readable(self, group: Group, *, timeout_ms: int = 0) -> a.Awaited:
+        """Wait until a group is readable.
+
+        `outcome` is "readable", or "gone" if it can no longer become readable.
+        """
+        return self._run(calls.await_("readable", group=group), timeout_ms)
+
+    def await_settled(
+        self, group: Group, move: CopyId = NO_COPY, *, timeout_ms: int = 0
+    ) -> a.Awaited:
+        """Wait until `move` (by default, any migration) completes or aborts.
+
+        Use `describe` or `locate` for the result.
+        """
+        return self._run(calls.await_("settled", group=group, copy=move), timeout_ms)
+
+    def await_gone(self, group: Group, *, timeout_ms: int = 0) -> a.Awaited:
+        """Wait until an evicted group's space has been freed."""
+        return self._run(calls.await_("gone", group=group), timeout_ms)
+
+    def await_drained(self, node: str, *, timeout_ms: int = 0) -> a.Awaited:
+        """Wait until a draining node holds no copies."""
+        return self._run(calls.await_("drained", node=node), timeout_ms)
+
+    def await_purged(self, purge: str, *, timeout_ms: int = 0) -> a.Awaited:
+        """Wait until a purge has deleted all its data.
+
+        `purge` is the name returned in `PurgeAccepted`.
+        """
+        return self._run(calls.await_("purged", node=purge), timeout_ms)
+
+    # ---- looking
+
+    def describe(self, group: Group, *, timeout_ms: int = 0) -> a.Described:
+        """Return a group's metadata, copies and holds."""
+        return self._run(
+            calls.ask(c.Describe(calls.NOBODY, "", calls.id_of(group)), a.Described), timeout_ms
+        )
+
+    def list_groups(
+        self,
+        *,
+        after: Group = b"",
+        limit: int = 100,
+        tenant: str = "",
+        model: str = "",
+        node: str = "",
+        request: str = "",
+        block: str = "",
+        revision: str = "",
+        timeout_ms: int = 0,
+    ) -> a.Listed:
+        """Return a page of groups in ID order.
+
+        While the result's `more` is true, pass its `last` as `after` for the next page. A filtered
+        page may be empty even though more pages follow.
+        """
+        return self._run(
+            calls.list_groups(after, limit, tenant, model, node, request, block, revision),
+            timeout_ms,
+        )
+
+    def status(self, *, timeout_ms: int = 0) -> a.StatusReport:
+        """Return the directory's view of nodes, sessions, capacity usage and counters."""
+        return self._run(calls.ask(c.Status(calls.NOBODY, ""), a.StatusReport), timeout_ms)
+
+    def stat(self, address: str, *, timeout_ms: int = 0) -> NodeStatus:
+        """Return the tier usage, guards and jobs of the node at `address` (a `NodeLine.address`
+        from `status`).
+        """
+        return self._run(calls.node_status(address), timeout_ms)
+
+    def explain(self, body: c.Body, *, timeout_ms: int = 0) -> a.Explained:
+        """Dry-run a command: report whether it would be refused, and by which check, transition and
+        holder.
+        """
+        return self._run(calls.explain(body), timeout_ms)

@@ -1,0 +1,134 @@
+"""Tenant isolation at a node: read limits, and the order of requests and of storage I/O.
+
+Work is served earliest deadline first. The deadline is the arrival plus a delay for the traffic
+class and the tenant's priority. The longest delay is far below every timeout, so low-priority work
+neither starves nor makes the node look unhealthy.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from heapq import heappop, heappush
+from itertools import count
+from typing import Any, Final
+
+from pinfold.core.effects import CloneInstance, ListStore, LoadBlocks, ReleaseInstance, Transfer
+from pinfold.core.errors import Refusal
+from pinfold.core.ids import Peer
+from pinfold.core.limits import PRIORITIES, UNLIMITED, WHOLE, TenantLimits, limits_of
+from pinfold.core.node import Node
+from pinfold.core.orders import HeartbeatSeen
+from pinfold.core.requests import Read, Write
+from pinfold.loops.throttle import SECOND, Throttle
+
+ONLINE, PREFETCH, MIGRATION, WRITE = range(4)
+STEP_MS: Final = 50
+HOLD_MS: Final = 500
+
+
+def delay_ms(traffic: int, limits: TenantLimits) -> int:
+    return STEP_MS * (traffic * len(PRIORITIES) + PRIORITIES.index(limits.priority or "normal"))
+
+
+class Isolation:
+    """See the module."""
+
+    def __init__(self, machine: Node, refuse: Callable[[Peer, Any, Refusal], None]) -> None:
+        self.table: dict[str, TenantLimits] = {}
+        self.throttle = Throttle(HOLD_MS, self._cost, refuse)
+        self.background: list[tuple[int, int, Peer, Read | Write]] = []
+        self._machine = machine
+        self._arrivals = count()
+        self._reported_ms = 0
+
+    def update(self, seen: HeartbeatSeen) -> None:
+        self.table, self.throttle.shares = (
+            {limits.tenant: limits for limits in seen.limits},
+            dict(seen.shares),
+        )
+
+    def demands(self, now: int) -> tuple[tuple[str, int, int], ...]:
+        """For a heartbeat. A tenant that had to wait could use its whole limit here."""
+        throttle, elapsed = self.throttle, max(1, now - self._reported_ms)
+        wanted = {tenant: min(WHOLE, spent // elapsed) for tenant, spent in throttle.spent.items()}
+        wanted |= dict.fromkeys(throttle.delayed, WHOLE)
+        found = tuple(
+            [(tenant, demand, throttle.delayed[tenant]) for tenant, demand in wanted.items()]
+        )
+        throttle.spent.clear()
+        throttle.delayed.clear()
+        self._reported_ms = now
+        return found
+
+    def limits(self, request: Read | Write) -> TenantLimits:
+        copy = self._machine.state.copies.get(request.copy) if self.table else None
+        return UNLIMITED if copy is None else limits_of(self.table, copy.spec.key.tenant)
+
+    def admits(self, source: Peer, read: Read, caller: str, now: int) -> bool:
+        """False: the throttle has the read.
+
+        `caller` is the tenant of the sender's key, which cannot pose as a node.
+        """
+        copy = self._machine.state.copies.get(read.copy)
+        if copy is None or (caller != copy.spec.key.tenant if caller else read.patient):
+            return True
+        limits = self.limits(read)
+        is_limited = limits.read_bytes_per_s or limits.requests_per_s
+        return not is_limited or self.throttle.admits(
+            copy.spec.key.tenant, limits, source, read, now
+        )
+
+    def _cost(self, limits: TenantLimits, read: Read) -> int:
+        uses = (self._size(read), limits.read_bytes_per_s), (1, limits.requests_per_s)
+        return max([amount * SECOND // rate for amount, rate in uses if rate])
+
+    def _size(self, request: Read | Write) -> int:
+        copy = self._machine.state.copies.get(request.copy)
+        sizes = () if copy is None else copy.spec.sizes
+        return sum([sizes[block] for block in set(request.blocks) if 0 <= block < len(sizes)])
+
+    def defers(self, source: Peer, request: Read | Write, now: int) -> bool:
+        """Queue a migration's read, or any request of a low-priority tenant, for `deferred`."""
+        limits = self.limits(request)
+        traffic = WRITE if isinstance(request, Write) else MIGRATION if request.patient else ONLINE
+        if (traffic != MIGRATION and limits.priority != "low") or len(
+            self.background
+        ) >= self._machine.config.reads_max:
+            return False
+        heappush(
+            self.background,
+            (now + delay_ms(traffic, limits), next(self._arrivals), source, request),
+        )
+        return True
+
+    def deferred(self, now: int) -> Iterator[tuple[Peer, Read | Write]]:
+        """One loop iteration's background requests: a slice, which is all that an online read waits
+        for, and the overdue.
+        """
+        left = self._machine.config.fetch_bytes
+        while self.background and (left > 0 or self.background[0][0] <= now):
+            _, _, source, request = heappop(self.background)
+            left -= self._size(request)
+            yield source, request
+
+    def urgency(self, work: Transfer) -> tuple[int, bool]:
+        """The delay of storage I/O, and whether it is bulk work, which also leaves the disk to
+        waiting reads.
+        """
+        if isinstance(work, ReleaseInstance | ListStore):
+            return delay_ms(ONLINE, UNLIMITED), False
+        state, limits = self._machine.state, limits_of(self.table, work.spec.key.tenant)
+        if isinstance(work, LoadBlocks):
+            load = state.works[work.job]
+            traffic = ONLINE if load.client and not load.patient else MIGRATION
+        elif isinstance(work, CloneInstance):
+            traffic = (
+                PREFETCH
+                if work.target.tier < work.source.tier
+                else MIGRATION
+                if work.target.place
+                else WRITE
+            )
+        else:
+            traffic = MIGRATION if work.instance.copy in state.jobs else WRITE
+        return delay_ms(traffic, limits), traffic == WRITE and limits.priority == "low"

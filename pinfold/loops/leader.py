@@ -1,0 +1,102 @@
+"""Following the leader among the addresses of one directory.
+
+Only the leader listens, and the highest term identifies it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from pinfold.core.events import PeerReturned, PeerUnreachable
+from pinfold.core.ids import Peer
+from pinfold.core.reports import Heartbeat, Inventory, Register, Report
+from pinfold.transport.base import PolledWire
+
+DOUBT_MS: Final = 100
+"""When the leader has owed a response for this long, requests go to every address."""
+
+
+class LeaderWire:
+    """Wraps a transport so that `addresses` act as one peer, which responds under the first
+    address. The protocol tolerates the duplicates that this causes. `follows` is called with each
+    new leader.
+    """
+
+    def __init__(
+        self,
+        wire: PolledWire,
+        addresses: Sequence[Peer],
+        now_ms: Callable[[], int],
+        follows: Callable[[Peer], object] = str,
+    ) -> None:
+        self._wire, self._addresses, self._now_ms, self._follows = wire, addresses, now_ms, follows
+        self._leader, self._term = addresses[0], 0
+        self._doubt_ms: int | None = now_ms()
+        self._down: set[Peer] = set()
+        self._renewal: tuple[int, Heartbeat | Register] | None = None
+        """A node's last renewal and when to repeat it, so that a new leader need not wait for the
+        next one.
+        """
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._wire, name)
+
+    def send(self, target: str, message: Any) -> None:
+        if target not in self._addresses:
+            self._wire.send(target, message)
+            return
+        self._wire.send(self._leader, message)
+        # No response is due, and a new leader asks for an inventory.
+        if isinstance(message, Report | Inventory):
+            return
+        now = self._now_ms()
+        if isinstance(message, Heartbeat | Register):
+            self._renewal = now + DOUBT_MS, message
+        if self._doubt_ms is None:
+            self._doubt_ms = now + DOUBT_MS
+        elif now >= self._doubt_ms:
+            self._send_to_others(message)
+
+    def poll(self, timeout_ms: int, fds: Sequence[int] = ()) -> list[tuple[Peer, Any]]:
+        if self._doubt_ms is not None and self._renewal is not None:
+            timeout_ms, (due_ms, renewal) = min(timeout_ms, DOUBT_MS), self._renewal
+            if self._now_ms() >= due_ms:
+                self._renewal = self._now_ms() + DOUBT_MS, renewal
+                self._send_to_others(renewal)
+        found: list[tuple[Peer, Any]] = []
+        for source, message in self._wire.poll(timeout_ms, fds):
+            found += (
+                self._hear(source, message) if source in self._addresses else [(source, message)]
+            )
+        return found
+
+    def unreachable(self) -> list[PeerUnreachable]:
+        """The directory is unreachable only if all its addresses are."""
+        found = self._wire.unreachable()
+        lost = {each.peer for each in found if each.peer in self._addresses}
+        self._down |= lost
+        if self._leader in lost:
+            self._doubt_ms = self._now_ms()
+        return (
+            found
+            if self._down.issuperset(self._addresses)
+            else [each for each in found if each.peer not in lost]
+        )
+
+    def _send_to_others(self, message: Any) -> None:
+        for address in self._addresses:
+            if address != self._leader:
+                self._wire.send(address, message)
+
+    def _hear(self, source: Peer, message: Any) -> list[tuple[Peer, Any]]:
+        self._down.discard(source)
+        if isinstance(message, PeerReturned):
+            self._doubt_ms = self._now_ms()
+            return [(address, PeerReturned(address)) for address in reversed(self._addresses)]
+        term = getattr(message, "term", -1)
+        if term >= self._term:
+            if source != self._leader:
+                self._follows(source)
+            self._leader, self._term, self._doubt_ms = source, term, None
+        return [(self._addresses[0], message)]

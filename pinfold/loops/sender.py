@@ -1,0 +1,60 @@
+"""The wire as a driver sees it: what can't be encoded is a bug of ours towards one peer.
+
+It is logged, and others are served.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from pinfold.core.driver import Wire
+from pinfold.core.reports import Report
+from pinfold.loops.logs import Log
+from pinfold.transport.base import MisuseError
+
+
+class Speaker:
+    """See the module."""
+
+    def __init__(self, wire: Wire, log: Log) -> None:
+        self._wire = wire
+        self._log = log
+
+    def send(self, target: str, message: Any) -> None:
+        try:
+            self._wire.send(target, message)
+        except MisuseError as error:
+            self._log.error("failed to send a message", peer=target, reason=str(error))
+
+
+class ReportBatcher(Speaker):
+    """Joins a node's consecutive reports into one, which the directory applies in one step.
+
+    The order per peer is kept.
+    """
+
+    FACTS_MAX = 256
+
+    def __init__(self, wire: Wire, log: Log) -> None:
+        super().__init__(wire, log)
+        self._held: dict[str, Report] = {}
+
+    def send(self, target: str, message: Any) -> None:
+        held, is_report = self._held.pop(target, None), type(message) is Report
+        if held is not None:
+            if (
+                is_report
+                and held.incarnation == message.incarnation
+                and len(held.facts) < self.FACTS_MAX
+            ):
+                message = Report(held.node, held.incarnation, held.facts + message.facts)
+            else:
+                super().send(target, held)
+        if is_report:
+            self._held[target] = message
+        else:
+            super().send(target, message)
+
+    def flush(self) -> None:
+        while self._held:
+            super().send(*self._held.popitem())

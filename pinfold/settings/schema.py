@@ -1,0 +1,619 @@
+"""The configuration schema of servers, clients, logging and shared stores.
+
+    Settings
+    |-- blocks       BlockSettings
+    |-- directory    DirectorySettings + the fields of `core.directory.state.DirectoryConfig`
+    |-- node         NodeSettings + the fields of `core.node.state.NodeConfig`
+    |-- client       ClientSettings + the fields of `core.client.state.ClientConfig`
+    |-- logging      LoggingSettings
+    |-- keys         KeySettings
+    |-- etcd         EtcdSettings
+    `-- stores       any number of StoreSettings, by name
+
+`keys_of` derives settings from the state machines' configuration classes, whose field docstrings
+are the descriptions. In code the unit is in the name (`node_lease_ms`); in files it is in the value
+(`directory.node_lease = "3s"`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from enum import Enum, IntEnum
+from pathlib import Path
+from typing import Any, Final
+
+import attrs
+from attrs import define, field
+
+from pinfold.core.client.state import ClientConfig, Degradation
+from pinfold.core.directory.policy.policies import PLACEMENTS as PLACEMENT
+from pinfold.core.directory.policy.policies import POLICIES as EVICTION
+from pinfold.core.directory.state import DirectoryConfig, StoreSpec
+from pinfold.core.ids import SLOT_BYTES, NodeName, Peer, Tier
+from pinfold.core.node.state import NodeConfig, TierRoom
+from pinfold.loops import directory as directory_loop
+from pinfold.loops import node as node_loop
+from pinfold.settings.cells import ROUTE_BY, ROUTINGS
+from pinfold.settings.docstrings import field_docs
+from pinfold.settings.host import host_label
+from pinfold.settings.units import parse_size_bytes
+from pinfold.transport.base import LIMITS as WIRE
+from pinfold.transport.base import Limits
+
+MANY: Final = 2**40
+BYTES_MAX: Final = 2**60
+DAY_MS: Final = 86_400_000
+DIRECTORY: Final = directory_loop.Limits()
+NODE: Final = node_loop.Limits()
+METRICS_HELP: Final = "HOST:PORT for /metrics, /livez and /readyz; disabled by default"
+
+
+class Kind(Enum):
+    """How a value is written, and what it becomes."""
+
+    TEXT = "a string"
+    PATH = "a path"
+    COUNT = "a whole number"
+    DURATION = "a duration"
+    SIZE = "a size"
+    FLAG = "true or false"
+    CHOICE = "a choice"
+    LIST = "a list of strings"
+
+
+@define(frozen=True)
+class Key:
+    """One key of one section.
+
+    `low` and `high` bound counts, milliseconds or bytes. `field`: the name in the code.
+    """
+
+    section: str
+    name: str
+    field: str
+    kind: Kind
+    default: Any
+    low: int = 0
+    high: int = MANY
+    choices: Collection[str] = ()
+    _help: str = ""
+
+    @property
+    def help(self) -> str:
+        """The description.
+
+        For a state machine's setting it is the field's docstring, read from the source on first
+        use.
+        """
+        return self._help or field_docs(LIMITS[self.section]).get(self.field, "").removesuffix(".")
+
+    @property
+    def path(self) -> str:
+        return f"{self.section}.{self.name}"
+
+    @property
+    def variable(self) -> str:
+        """The name of its environment variable."""
+        return f"PINFOLD_{self.section}_{self.name}".upper()
+
+
+def _key(
+    kind: Kind,
+    default: Any,
+    help: str,
+    *,
+    low: int = 0,
+    high: int = 0,
+    choices: tuple[str, ...] = (),
+) -> Any:
+    high = high or (BYTES_MAX if kind is Kind.SIZE else MANY)
+    declared = {"kind": kind, "low": low, "high": high, "choices": choices, "help": help}
+    return field(default=default, metadata={"pinfold": declared})
+
+
+# ---- the sections
+
+
+@define(frozen=True)
+class BlockSettings:
+    bytes: int = _key(Kind.SIZE, 2 * 2**20, "block size used by `pinfold put`", low=1, high=2**26)
+    """The default holds 16 tokens of a model with 32 layers and 8 K/V heads of 128 numbers of 2
+    bytes.
+    """
+
+
+@define(frozen=True)
+class DirectorySettings:
+    """The process around the directory machine."""
+
+    bind: str = _key(
+        Kind.TEXT, "tcp://127.0.0.1:7400", "listen address; port 0 chooses a free port"
+    )
+    advertise: str = _key(Kind.TEXT, "", "address that peers connect to, if it differs from bind")
+    metrics: str = _key(Kind.TEXT, "", METRICS_HELP)
+    data: Path = _key(Kind.PATH, Path("pinfold-data/directory"), "folder of the metadata store")
+    store: str = _key(
+        Kind.CHOICE,
+        "lmdb",
+        "metadata backend; `memory` avoids disk syncs, but a restart rebuilds it and ends all "
+        "sessions",
+        choices=("lmdb", "memory"),
+    )
+    shard: int = _key(
+        Kind.COUNT, 0, "Deprecated: index of this directory's shard; use cells", high=4_095
+    )
+    shards: int = _key(
+        Kind.COUNT,
+        1,
+        "Deprecated: number of shards of a new metadata store; use cells",
+        low=1,
+        high=4_096,
+    )
+    quotas: tuple[str, ...] = _key(
+        Kind.LIST,
+        (),
+        "capacity quotas per tenant, such as `chat=200GiB`; `*=50GiB` applies to each unlisted "
+        "tenant",
+    )
+    cluster: str = _key(
+        Kind.TEXT,
+        "",
+        "cluster ID for a new metadata store, used in ownership markers; generated by default",
+    )
+    inbox_max: int = _key(
+        Kind.COUNT,
+        DIRECTORY.inbox_max,
+        "maximum queued messages; above it, only releases are accepted",
+        low=1,
+        high=1_000_000,
+    )
+    batch_max: int = _key(
+        Kind.COUNT, DIRECTORY.batch_max, "maximum steps in one group commit", low=1, high=100_000
+    )
+    restarts_max: int = _key(
+        Kind.COUNT,
+        DIRECTORY.restarts_max,
+        "consecutive restarts after failed commits before the process exits",
+        high=100,
+    )
+    store_max_bytes: int = _key(
+        Kind.SIZE, 64 * 2**30, "maximum size of the metadata store", low=2**20
+    )
+    clients_max: int = _key(
+        Kind.COUNT, WIRE.clients_max, "maximum connected clients and nodes", low=1
+    )
+    links_max: int = _key(Kind.COUNT, WIRE.links_max, "maximum open connections to nodes", low=2)
+
+
+@define(frozen=True)
+class NodeSettings:
+    """The process around the node machine."""
+
+    name: str = _key(Kind.TEXT, "", "node name; required, and unique in the cluster")
+    bind: str = _key(Kind.TEXT, "tcp://127.0.0.1:0", "listen address; port 0 chooses a free port")
+    advertise: str = _key(Kind.TEXT, "", "address that peers connect to, if it differs from bind")
+    metrics: str = _key(Kind.TEXT, "", METRICS_HELP)
+    directories: tuple[str, ...] = _key(
+        Kind.LIST, ("tcp://127.0.0.1:7400",), "the address of this cell's directory"
+    )
+    data: Path = _key(Kind.PATH, Path("pinfold-data/node"), "folder of the SSD tier")
+    hbm_bytes: int = _key(
+        Kind.SIZE, 0, "capacity of the HBM (GPU memory) tier; 0 disables it", high=2**50
+    )
+    device: str = _key(Kind.TEXT, "cuda", "torch device of the HBM tier")
+    dram_bytes: int = _key(Kind.SIZE, 2**30, "capacity of the DRAM tier; 0 disables it", high=2**50)
+    share: bool = _key(
+        Kind.FLAG,
+        True,
+        "let same-host processes of the same user read the DRAM tier through shared memory",
+    )
+    tenant: str = _key(
+        Kind.TEXT,
+        "",
+        "reserve the DRAM tier for this tenant, so that its clients can use shared memory with "
+        "authentication on",
+    )
+    ssd_bytes: int = _key(
+        Kind.SIZE, 8 * 2**30, "capacity of the SSD tier; 0 disables it", high=2**51
+    )
+    group_bytes: int = _key(
+        Kind.SIZE,
+        0,
+        "maximum group size; also the reserve of a two-tier node. 0: a sixteenth of capacity, up "
+        "to 512MiB",
+    )
+    ephemeral: bool = _key(
+        Kind.FLAG,
+        NODE.ephemeral,
+        "treat a disk without an ownership marker as new rather than unmounted (ephemeral disks)",
+    )
+    high_percent: int = _key(
+        Kind.COUNT, 98, "tier usage above which the coldest copies are demoted", low=1, high=100
+    )
+    low_percent: int = _key(Kind.COUNT, 96, "tier usage at which demotion stops", low=0, high=100)
+    stop_limit_ms: int = _key(
+        Kind.DURATION,
+        NODE.stop_ms,
+        "time allowed for flushing memory to SSD on shutdown; 0 disables the flush",
+        high=DAY_MS,
+    )
+    workers: int = _key(Kind.COUNT, 2, "threads for SSD and shared store I/O", low=1, high=256)
+    work_max: int = _key(
+        Kind.COUNT, 1_024, "maximum queued or running storage I/O operations", low=1, high=1_000_000
+    )
+    group_slots: int = _key(
+        Kind.COUNT, 0, "Deprecated: `node.group` as a number of blocks of `blocks.bytes`"
+    )
+    standbys: tuple[str, ...] = _key(
+        Kind.LIST, (), "further addresses of a highly available directory; any of them may lead"
+    )
+    clients_max: int = _key(
+        Kind.COUNT, WIRE.clients_max, "maximum connected clients and servers", low=1
+    )
+    links_max: int = _key(
+        Kind.COUNT, WIRE.links_max, "maximum open connections to other servers", low=2
+    )
+
+
+@define(frozen=True)
+class EtcdSettings:
+    endpoints: tuple[str, ...] = _key(
+        Kind.LIST, (), "URLs of etcd members; keeps the metadata in etcd and enables failover"
+    )
+    prefix: str = _key(Kind.TEXT, "/pinfold", "prefix of this cluster's keys in etcd")
+    lease_ms: int = _key(
+        Kind.DURATION,
+        3_000,
+        "silence of the leader after which a standby takes over",
+        low=1_000,
+        high=600_000,
+    )
+    history_ms: int = _key(
+        Kind.DURATION, 120_000, "age at which etcd's history is compacted", low=1_000, high=DAY_MS
+    )
+    quota_bytes: int = _key(
+        Kind.SIZE, 2**31, "etcd's --quota-backend-bytes, if etcd does not report it", low=2**20
+    )
+    ca_file: str = _key(Kind.TEXT, "", "CA certificate of the etcd members (PEM)")
+    cert_file: str = _key(Kind.TEXT, "", "client certificate for etcd (PEM)")
+    key_file: str = _key(Kind.TEXT, "", "private key of the client certificate (PEM)")
+    user: str = _key(Kind.TEXT, "", "etcd user name")
+    password_file: str = _key(Kind.TEXT, "", "file with the etcd user's password")
+
+
+@define(frozen=True)
+class ClientSettings:
+    endpoints: tuple[str, ...] = _key(
+        Kind.LIST, ("tcp://127.0.0.1:7400",), "addresses of the directory, or a cell list"
+    )
+    home: str = _key(
+        Kind.TEXT,
+        "",
+        "with cells: the cell that receives all writes; by default client.routing chooses",
+    )
+    routing: str = _key(
+        Kind.CHOICE,
+        "consistent",
+        "with cells: how a hash selects the owning cell",
+        choices=ROUTINGS,
+    )
+    route_by: str = _key(
+        Kind.CHOICE, "request", "with cells: which groups share an owning cell", choices=ROUTE_BY
+    )
+    ask_others: bool = _key(Kind.FLAG, True, "with cells: search the other cells after a miss")
+    cell_wait_ms: int = _key(
+        Kind.DURATION, 250, "with cells: how long that search waits for a cell", low=1, high=2_000
+    )
+    links_max: int = _key(
+        Kind.COUNT, WIRE.links_max, "maximum open connections to servers, per cell", low=2
+    )
+
+
+@define(frozen=True)
+class LoggingSettings:
+    level: str = _key(
+        Kind.CHOICE, "info", "minimum log level", choices=("debug", "info", "warning", "error")
+    )
+    form: str = _key(
+        Kind.CHOICE,
+        "human",
+        "log format: text, or one JSON object per line",
+        choices=("human", "json"),
+    )
+
+
+@define(frozen=True)
+class KeySettings:
+    """`keys.py` reads what they name."""
+
+    file: str = _key(
+        Kind.TEXT,
+        "",
+        "access key file of this process; without one, authentication and encryption are off",
+    )
+    plain: bool = _key(
+        Kind.FLAG,
+        False,
+        "on a trusted network, let this server's traffic go unencrypted after the handshake",
+    )
+    list: str = _key(
+        Kind.TEXT, "", "the directory's allowlist file; by default `allowed` next to its key file"
+    )
+
+
+@define(frozen=True)
+class StoreSettings:
+    """A shared store: a folder or bucket that all nodes share."""
+
+    path: Path | str = _key(
+        Kind.PATH, Path(), "folder that all nodes share, or `s3://BUCKET/PREFIX`"
+    )
+    capacity_bytes: int = _key(Kind.SIZE, 2**30, "capacity of the shared store", low=SLOT_BYTES)
+    overflow: bool = _key(
+        Kind.FLAG, True, "full nodes spill to this store, unless directory.spill is false"
+    )
+    compression: str = _key(
+        Kind.CHOICE, "none", "lossless compression of new objects", choices=("none", "zstd")
+    )
+    scrub_ms: int = _key(
+        Kind.DURATION,
+        30 * 86_400_000,
+        "scrub interval per object; 0 disables it",
+        high=365 * 86_400_000,
+    )
+
+
+@define(frozen=True)
+class Settings:
+    """All of it, as the processes use it.
+
+    `stores`: by name, in the order in which they were declared.
+    """
+
+    blocks: BlockSettings
+    directory: DirectorySettings
+    node: NodeSettings
+    client: ClientSettings
+    logging: LoggingSettings
+    keys: KeySettings
+    stores: dict[str, StoreSettings]
+    directory_limits: dict[str, Any]
+    node_limits: dict[str, Any]
+    client_limits: dict[str, Any]
+    etcd: EtcdSettings = EtcdSettings()
+
+    def directory_config(self) -> DirectoryConfig:
+        """The directory machine's configuration; store capacities in slots."""
+        stores = tuple(
+            StoreSpec(NodeName(name), store.capacity_bytes // SLOT_BYTES, store.overflow)
+            for name, store in self.stores.items()
+        )
+        quotas = quotas_of(self.directory.quotas, self.directory.shards)
+        return DirectoryConfig(stores=stores, quotas=quotas, **self.directory_limits)
+
+    def node_config(self, address: Peer) -> NodeConfig:
+        """The node machine's, for a node that others reach at `address`.
+
+        The fastest tier first: for a client in another process, that is shared DRAM, and HBM is
+        extra capacity below it.
+
+        It has no `owners`: the process watches no other process, so nobody would end the guards of
+        one that has died.
+        """
+        node = self.node
+        rooms = tuple(
+            TierRoom(
+                tier,
+                size // SLOT_BYTES,
+                slab,
+                node.high_percent,
+                node.low_percent,
+                header_slots=0 if slab else 1,
+            )
+            for tier, size, slab in (
+                (Tier.DRAM, node.dram_bytes, True),
+                (Tier.HBM, node.hbm_bytes, True),
+                (Tier.SSD, node.ssd_bytes, False),
+            )
+            if size >= SLOT_BYTES
+        )
+        directories = tuple(Peer(endpoint) for endpoint in node.directories)
+        stores = tuple(NodeName(name) for name in self.stores)
+        group_bytes = node.group_bytes or node.group_slots * self.blocks.bytes
+        limits = {
+            "group_slots": largest_group(group_bytes, rooms),
+            "owners": (),
+            "tenant": node.tenant,
+            **self.node_limits,
+        }
+        limits["host"] = limits.get("host") or host_label()
+        return NodeConfig(NodeName(node.name), address, directories, rooms, stores, **limits)
+
+    def directory_loop(self) -> directory_loop.Limits:
+        own = self.directory
+        return directory_loop.Limits(own.inbox_max, own.batch_max, own.restarts_max)
+
+    def node_loop(self) -> node_loop.Limits:
+        return node_loop.Limits(self.node.stop_limit_ms, self.node.ephemeral)
+
+    def client_config(self, client: Peer, boot: str, **changes: Any) -> ClientConfig:
+        """The client machine's; `changes` win (a session's name, a lease)."""
+        directories = tuple(Peer(endpoint) for endpoint in self.client.endpoints)
+        values = {
+            "client": client,
+            "directories": directories,
+            "boot": boot,
+            **self.client_limits,
+            **changes,
+        }
+        values["host"] = values.get("host") or host_label()
+        return ClientConfig(**values)
+
+
+def wire_limits(own: DirectorySettings | NodeSettings) -> Limits:
+    return attrs.evolve(WIRE, clients_max=own.clients_max, links_max=own.links_max)
+
+
+def quotas_of(texts: tuple[str, ...], shards: int = 1) -> tuple[tuple[str, int], ...]:
+    """In slots, for one of so many shards. Raises ValueError with a sentence."""
+    found: dict[str, int] = {}
+    for text in texts:
+        tenant, _, size = (part.strip() for part in text.rpartition("="))
+        if tenant in found:
+            raise ValueError(f"tenant {tenant!r} has two quotas")
+        slots = parse_size_bytes(size) // shards // SLOT_BYTES if tenant else 0
+        if not slots:
+            raise ValueError(f"invalid quota {text!r}: expected TENANT=SIZE, such as chat=200GiB")
+        found[tenant] = slots
+    return tuple(found.items())
+
+
+GROUP_BYTES: Final = 512 * 2**20
+"""256 blocks of 2 MiB."""
+
+
+def largest_group(told_bytes: int, rooms: tuple[TierRoom, ...]) -> int:
+    """In slots: what was told, or what costs a node a sixteenth of its room as reserve.
+
+    A single tier needs no reserve.
+    """
+    slots = [room.slots for room in rooms]
+    if told_bytes:
+        return max(1, told_bytes // SLOT_BYTES)
+    share = max(8, sum(slots) // 16) if len(slots) > 1 else slots[0]
+    return min(GROUP_BYTES // SLOT_BYTES, max(slots), share)
+
+
+# ---- keys
+
+SECTIONS: Final[dict[str, type]] = {
+    "blocks": BlockSettings,
+    "directory": DirectorySettings,
+    "node": NodeSettings,
+    "client": ClientSettings,
+    "logging": LoggingSettings,
+    "keys": KeySettings,
+    "etcd": EtcdSettings,
+}
+
+LIMITS: Final[dict[str, type]] = {
+    "directory": DirectoryConfig,
+    "node": NodeConfig,
+    "client": ClientConfig,
+}
+"""The machines' own configuration, of which every field is a key, but for those that the process
+fills in.
+"""
+
+FILLED_IN: Final = frozenset(
+    {
+        "stores",
+        "quotas",
+        "name",
+        "address",
+        "directories",
+        "tiers",
+        "group_slots",
+        "block_bytes",
+        "owners",
+        "tenant",
+        "client",
+        "boot",
+        "breaker",
+        "session_name",
+        "join_session",
+        "keep_session",
+    }
+)
+
+ZERO_MEANS_SOMETHING: Final = frozenset(
+    {
+        "grace_ms",
+        "retry_after_ms",
+        "check_all_every",
+        "seed",
+        "calls_per_s",
+        "failed_spills_max",
+        "low",
+        "local_moves_max",
+        "scrub_ms",
+        "balance_mib_per_s",
+    }
+)
+
+CHOICES: Final[dict[str, Collection[str]]] = {
+    "eviction": EVICTION,  # itself: a policy of one's own may join it later
+    "placement": PLACEMENT,
+    "degradation": tuple(each.name.lower() for each in Degradation),
+}
+
+HIGHEST: Final[dict[str, int]] = {"high": 1_000, "low": 1_000, "session_lease_ms_max": 86_400_000}
+"""Watermarks are in per mille."""
+
+
+def plain_name(name: str) -> str:
+    """A key's name: a field's without its unit."""
+    return name.replace("_ms", "").removesuffix("_bytes") if name != "bytes" else name
+
+
+def _declared(section: str, attribute: Any) -> Key:
+    return Key(
+        section,
+        plain_name(attribute.name),
+        attribute.name,
+        default=attribute.default,
+        **attribute.metadata["pinfold"],
+    )
+
+
+def _limit(section: str, attribute: Any) -> Key:
+    name, default = attribute.name, attribute.default
+    low = 0 if name in ZERO_MEANS_SOMETHING or name.startswith("weight_") else 1
+    high = HIGHEST.get(name, MANY)
+    kind, choices = Kind.COUNT, CHOICES.get(name, ())
+    if choices:
+        kind = Kind.CHOICE
+        default = default.name.lower() if isinstance(default, IntEnum) else default
+    elif isinstance(default, bool):
+        kind = Kind.FLAG
+    elif isinstance(default, str):
+        kind = Kind.TEXT
+    elif "_ms" in name:
+        kind, high = Kind.DURATION, min(high, DAY_MS)
+    elif name.endswith("_bytes"):
+        kind = Kind.SIZE
+    return Key(section, plain_name(name), name, kind, default, low, high, choices)
+
+
+def keys_of(section: str) -> dict[str, Key]:
+    """Every key of a section, by name."""
+    keys = [_declared(section, attribute) for attribute in attrs.fields(SECTIONS[section])]
+    limits = LIMITS.get(section)
+    if limits is not None:
+        keys += [
+            _limit(section, attribute)
+            for attribute in attrs.fields(limits)
+            if attribute.name not in FILLED_IN
+        ]
+    return {key.name: key for key in keys}
+
+
+KEYS: Final[dict[str, dict[str, Key]]] = {section: keys_of(section) for section in SECTIONS}
+STORE_KEYS: Final[dict[str, Key]] = {
+    plain_name(attribute.name): _declared("stores", attribute)
+    for attribute in attrs.fields(StoreSettings)
+}
+
+WATERMARKS: Final = (("directory.low", "directory.high"), ("node.low_percent", "node.high_percent"))
+
+
+def derive_defaults(values: dict[str, Any], given: Collection[str]) -> None:
+    """Adjust the defaults that depend on other settings."""
+    if "directory.spill" not in given:
+        values["directory.spill"] = any(
+            value for path, value in values.items() if path.endswith(".overflow")
+        )
+    defaults = {key.path: key.default for keys in KEYS.values() for key in keys.values()}
+    for low, high in WATERMARKS:
+        if low not in given and values[low] >= values[high]:
+            values[low] = max(0, values[high] - (defaults[high] - defaults[low]))

@@ -1,0 +1,585 @@
+"""Known-bad stores. Each has one flaw, and names the tests of the kit that must see it.
+
+All are the reference store with one thing done wrong, as a real store might do it: by a cache, a
+batch limit, a text encoding, a lost error code. `BAD_STORES` lists them; `MemoryStoreKit` runs the
+kit on one of them.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, ClassVar, Final, Self
+
+from pinfold.backends.base import MetadataStore, StoreError
+from pinfold.backends.metadata.memory import Batch, Fault, MemoryStore
+from pinfold.backends.metadata.validation import decode_key
+from pinfold.core.driver import Outcome
+from pinfold.core.effects import Write
+from pinfold.core.ids import CopyId, Tier
+from pinfold.testing.stores import StoreConformance
+
+
+class BadStore(MemoryStore):
+    """A deliberately faulty store.
+
+    `seen_by` lists exactly the tests that it fails, the targeted one first.
+    """
+
+    seen_by: ClassVar[tuple[str, ...]] = ()
+
+
+class MemoryStoreKit(StoreConformance):
+    """The store suite applied to `kind`: `MemoryStore` or a subclass."""
+
+    kind: type[MemoryStore] = MemoryStore
+
+    @classmethod
+    def over(cls, kind: type[MemoryStore]) -> Self:
+        kit = cls()
+        kit.kind = kind
+        return kit
+
+    def make_store(self, schema: Mapping[str, Any]) -> MetadataStore:
+        return self.kind(schema)
+
+    def reopen(self, store: Any) -> MetadataStore:
+        store.reopen()
+        return self._checked(store)
+
+    def crash(self, store: Any) -> MetadataStore:
+        store.crash()
+        return self._checked(store)
+
+    def usurp(self, store: Any, term: int) -> None:
+        store.rival().fence(term)
+
+    def inject(self, store: Any, fault: Fault) -> None:
+        store.inject(fault)
+
+    def _checked(self, store: Any) -> MetadataStore:
+        assert isinstance(store, self.kind)
+        return store
+
+
+class TurnsTuplesIntoLists(BadStore):
+    """Gives arrays as the decoder gives them."""
+
+    seen_by = ("test_tuples_and_plain_types_come_back_exactly",)
+
+    def scan(self) -> Iterator[tuple[str, Any, Any]]:
+        for table, key, record in super().scan():
+            yield table, key, list(record) if isinstance(record, tuple) else record
+
+
+class LosesNone(BadStore):
+    """Writes None as an empty value: no parent and an empty one become the same."""
+
+    seen_by = ("test_records_come_back_exactly",)
+
+    def scan(self) -> Iterator[tuple[str, Any, Any]]:
+        for table, key, record in super().scan():
+            if getattr(record, "parent", b"") is None:
+                record.parent = b""
+            yield table, key, record
+
+
+class RoundsIntegers(BadStore):
+    """Keeps numbers as 64-bit floats."""
+
+    seen_by = ("test_integers_of_63_bits_come_back",)
+
+    def scan(self) -> Iterator[tuple[str, Any, Any]]:
+        for table, key, record in super().scan():
+            if hasattr(record, "value"):
+                record.value = int(float(record.value))
+            yield table, key, record
+
+
+class CutsLargeRecords(BadStore):
+    """Has a column of 64 KiB, and no error for what does not fit in it."""
+
+    seen_by = ("test_large_records_come_back",)
+
+    def scan(self) -> Iterator[tuple[str, Any, Any]]:
+        for table, key, record in super().scan():
+            if hasattr(record, "text"):
+                record.text = record.text[:65536]
+            yield table, key, record
+
+
+class TurnsKeysIntoText(BadStore):
+    """Gives keys of bytes as text."""
+
+    seen_by = ("test_keys_of_every_kind_come_back_with_their_types",)
+
+    def scan(self) -> Iterator[tuple[str, Any, Any]]:
+        for table, key, record in super().scan():
+            yield table, key.decode("latin-1") if isinstance(key, bytes) else key, record
+
+
+class JoinsKeys(BadStore):
+    """Writes the numbers of a key one after the other: (1, 23) and (12, 3) meet."""
+
+    seen_by = ("test_keys_that_look_alike_stay_apart",)
+
+    def _freeze(self, writes: Sequence[Write]) -> Batch:
+        first: dict[Any, bytes] = {}
+        batch = []
+        for table, key, frozen in super()._freeze(writes):
+            name = decode_key(key)
+            joined = "".join(map(str, name)) if isinstance(name, tuple) and len(name) == 2 else key
+            batch.append((table, first.setdefault((table, joined), key), frozen))
+        return tuple(batch)
+
+
+class ForgetsTheTable(BadStore):
+    """Deletes a key in every table."""
+
+    seen_by = ("test_tables_stay_apart",)
+
+    def _freeze(self, writes: Sequence[Write]) -> Batch:
+        batch = super()._freeze(writes)
+        return batch + tuple(
+            (table, key, None) for key in self._deleted(batch) for table in self.tables
+        )
+
+    def _deleted(self, batch: Batch) -> set[bytes]:
+        return {key for _, key, frozen in batch if frozen is None} - {
+            key for _, key, frozen in batch if frozen is not None
+        }
+
+
+class LeavesEmptyTablesOut(BadStore):
+    """Makes a table with its first record."""
+
+    seen_by = ("test_a_load_has_every_table",)
+
+    def load(self) -> dict[str, dict[Any, Any]]:
+        return {table: records for table, records in super().load().items() if records}
+
+
+class ScansInOrderOfArrival(BadStore):
+    """Gives what lies in a dictionary as it lies there."""
+
+    seen_by = ("test_a_scan_is_in_the_stated_order",)
+
+    def scan(self) -> Iterator[tuple[str, Any, Any]]:
+        self._check_usable()
+        rows = [(table, list(self._medium.tables[table].items())) for table in self.tables]
+        return (
+            (table, decode_key(key), self._shapes.thaw(table, frozen))
+            for table, items in rows
+            for key, frozen in items
+        )
+
+
+class LosesATableOnReopening(BadStore):
+    """Keeps one table in a cache that dies with the handle."""
+
+    seen_by = ("test_everything_is_there_after_reopening",)
+
+    def reopen(self) -> None:
+        self._medium.apply(tuple(("others", key, None) for key in self._medium.tables["others"]))
+        super().reopen()
+
+
+class KeepsReferences(BadStore):
+    """Gives the objects that were committed back from a cache."""
+
+    seen_by = ("test_committed_records_are_not_kept", "test_loaded_records_belong_to_the_caller")
+
+    def __init__(self, schema: Mapping[str, Any]) -> None:
+        super().__init__(schema)
+        self.cache: dict[Any, Any] = {}
+
+    def commit(self, writes: Sequence[Write]) -> Outcome:
+        outcome = super().commit(writes)
+        self.cache.update(
+            {(table, key): record for table, key, record in writes}
+            if outcome is Outcome.DONE
+            else {}
+        )
+        return outcome
+
+    def load(self) -> dict[str, dict[Any, Any]]:
+        found = super().load()
+        return {
+            table: {
+                key: self.cache.get((table, key), record) for key, record in found[table].items()
+            }
+            for table in found
+        }
+
+
+class SharesLoadedRecords(BadStore):
+    """Loads once, and gives the same objects until the next commit."""
+
+    seen_by = ("test_loaded_records_belong_to_the_caller",)
+    cache: dict[str, dict[Any, Any]] | None = None
+
+    def _open(self) -> None:
+        super()._open()
+        self.cache = None
+
+    def commit(self, writes: Sequence[Write]) -> Outcome:
+        self.cache = None
+        return super().commit(writes)
+
+    def load(self) -> dict[str, dict[Any, Any]]:
+        self._check_usable()
+        if self.cache is None:
+            self.cache = super().load()
+        return self.cache
+
+
+class ScansWhatIsThereNow(BadStore):
+    """Walks over the keys and looks each of them up when its turn comes."""
+
+    seen_by = ("test_a_scan_is_one_snapshot",)
+
+    def scan(self) -> Iterator[tuple[str, Any, Any]]:
+        self._check_usable()
+        return self._look_up(
+            [(table, key) for table in self.tables for key in sorted(self._medium.tables[table])]
+        )
+
+    def _look_up(self, keys: list[tuple[str, bytes]]) -> Iterator[tuple[str, Any, Any]]:
+        for table, key in keys:
+            frozen = self._medium.tables[table].get(key)
+            if frozen is not None:
+                yield table, decode_key(key), self._shapes.thaw(table, frozen)
+
+
+class LoadsEverythingToScan(BadStore):
+    """Reads the whole store before it gives the first record."""
+
+    seen_by = ("test_a_scan_holds_a_bounded_part",)
+
+    def scan(self) -> Iterator[tuple[str, Any, Any]]:
+        rows = list(super().scan())
+        for _, _, record in rows:
+            if getattr(record, "data", b""):
+                record.data = bytes(bytearray(record.data))  # as if it came from a disk
+        return iter(rows)
+
+
+class TakesAnything(BadStore):
+    """Packs records without looking at them."""
+
+    seen_by = ("test_what_could_not_come_back_is_refused",)
+
+    def __init__(self, schema: Mapping[str, Any]) -> None:
+        super().__init__(schema, check=False)
+
+
+class TurnsNamedKeysAway(BadStore):
+    """Skips keys of any but the plain types."""
+
+    seen_by = ("test_named_tuples_and_enums_as_keys_find_their_records",)
+
+    def commit(self, writes: Sequence[Write]) -> Outcome:
+        return super().commit(
+            [write for write in writes if not isinstance(write[1], CopyId | Tier)]
+        )
+
+
+class ServesAfterClose(BadStore):
+    """Opens itself again when it is used."""
+
+    seen_by = ("test_a_closed_store_refuses",)
+
+    def close(self) -> None:
+        pass
+
+
+class ChangesItsIdentity(BadStore):
+    """Makes an id at each opening."""
+
+    seen_by = ("test_the_identity_stays",)
+
+    def _open(self) -> None:
+        super()._open()
+        self._medium.identity = MemoryStore({}).identity
+
+
+class HasEverybodysIdentity(BadStore):
+    """Has the same id wherever it is made."""
+
+    seen_by = ("test_no_two_stores_have_one_identity",)
+
+    def __init__(self, schema: Mapping[str, Any]) -> None:
+        super().__init__(schema, store_id="0" * 32)
+
+
+# ---- the order and the whole of a commit
+
+
+class AppliesTheFirstWrite(BadStore):
+    """Collects a commit in a dictionary and does not replace what is there."""
+
+    seen_by = (
+        "test_the_last_write_to_a_key_counts",
+        "test_deletes_and_puts_of_one_commit_keep_their_order",
+    )
+
+    def _freeze(self, writes: Sequence[Write]) -> Batch:
+        kept: dict[tuple[str, bytes], Any] = {}
+        for table, key, frozen in super()._freeze(writes):
+            kept.setdefault((table, key), frozen)
+        return tuple((table, key, frozen) for (table, key), frozen in kept.items())
+
+
+class DeletesLast(BadStore):
+    """Sends the puts of a commit first and its deletes after them."""
+
+    seen_by = ("test_deletes_and_puts_of_one_commit_keep_their_order",)
+
+    def _freeze(self, writes: Sequence[Write]) -> Batch:
+        return tuple(sorted(super()._freeze(writes), key=lambda write: write[2] is None))
+
+
+class ForgetsDeletes(BadStore):
+    """Writes what there is to write."""
+
+    seen_by = (
+        "test_deleted_records_are_gone",
+        "test_deleted_records_stay_gone",
+        "test_tables_stay_apart",
+    )
+
+    def _freeze(self, writes: Sequence[Write]) -> Batch:
+        return tuple(write for write in super()._freeze(writes) if write[2] is not None)
+
+
+class DeletesUntilReopened(BadStore):
+    """Marks records as deleted in memory only."""
+
+    seen_by = ("test_deleted_records_stay_gone",)
+    buried: Batch = ()
+
+    def _open(self) -> None:
+        super()._open()
+        self._medium.apply(self.buried)
+
+    def _apply(self, batch: Batch) -> None:
+        tables = self._medium.tables
+        self.buried += tuple(
+            (table, key, tables[table].get(key)) for table, key, frozen in batch if frozen is None
+        )
+        super()._apply(batch)
+
+
+class RefusesEmptyCommits(BadStore):
+    """Takes nothing to do for a mistake."""
+
+    seen_by = ("test_an_empty_commit_is_done",)
+
+    def commit(self, writes: Sequence[Write]) -> Outcome:
+        return super().commit(writes) if writes else Outcome.NOT_DONE
+
+
+class CutsLargeCommits(BadStore):
+    """Sends at most 128 writes in one transaction."""
+
+    seen_by = ("test_a_large_commit_is_one_commit",)
+
+    def commit(self, writes: Sequence[Write]) -> Outcome:
+        outcome = Outcome.DONE
+        for start in range(0, len(writes) or 1, 128):
+            outcome = super().commit(writes[start : start + 128])
+        return outcome
+
+
+class AppliesUntilItFails(BadStore):
+    """Encodes and writes record by record."""
+
+    seen_by = (
+        "test_a_write_that_does_not_fit_changes_nothing",
+        "test_a_large_commit_is_one_commit",
+    )
+
+    def _freeze(self, writes: Sequence[Write]) -> Batch:
+        batch: list[Any] = []
+        try:
+            for write in writes:
+                batch.extend(super()._freeze([write]))
+        except StoreError:
+            self._apply(tuple(batch))
+            raise
+        return tuple(batch)
+
+
+# ---- durability
+
+
+class _Unsynced(BadStore):
+    """Answers before it is durable; what is not durable at a crash is lost."""
+
+    def __init__(self, schema: Mapping[str, Any]) -> None:
+        super().__init__(schema, sync=False)
+
+    def reopen(self) -> None:
+        self.sync()
+        super().reopen()
+
+
+class LosesWhatItNeverSynced(_Unsynced):
+    """Syncs when it is closed."""
+
+    seen_by = (
+        "test_earlier_commits_survive_a_crash",
+        "test_each_commit_is_durable_when_it_is_answered",
+    )
+
+
+class SaysDoneBeforeItIsDurable(_Unsynced):
+    """Syncs a commit when the next one comes."""
+
+    seen_by = ("test_each_commit_is_durable_when_it_is_answered",)
+
+    def commit(self, writes: Sequence[Write]) -> Outcome:
+        self.sync()
+        return super().commit(writes)
+
+
+class TearsCommits(BadStore):
+    """Writes each record in place: a crash finds the last commit half done."""
+
+    seen_by = ("test_a_commit_is_whole_after_a_crash",)
+    last: Batch = ()
+
+    def _apply(self, batch: Batch) -> None:
+        self.last = batch
+        super()._apply(batch)
+
+    def crash(self, lost: int | None = None) -> None:
+        self._medium.apply(
+            tuple((table, key, None) for table, key, _ in self.last[1 : 1 + len(self.last) // 2])
+        )
+        super().crash(lost)
+
+
+class ForgetsItsTerm(BadStore):
+    """Keeps the term in memory, and notes it when it is closed."""
+
+    seen_by = ("test_a_term_survives_a_crash",)
+
+    def crash(self, lost: int | None = None) -> None:
+        super().crash(lost)
+        self._medium.term = 0
+
+
+# ---- answers
+
+
+class LeavesHalfOfWhatFailed(BadStore):
+    """Does not roll back."""
+
+    seen_by = ("test_a_commit_that_did_not_happen_has_left_nothing",)
+
+    def commit(self, writes: Sequence[Write]) -> Outcome:
+        outcome = super().commit(writes)
+        if outcome is Outcome.NOT_DONE:
+            self._apply(self._freeze(writes)[: len(writes) // 2])
+        return outcome
+
+
+class SwallowsErrors(BadStore):
+    """Catches what goes wrong, and goes on."""
+
+    seen_by = ("test_a_failure_is_not_answered_done",)
+
+    def commit(self, writes: Sequence[Write]) -> Outcome:
+        outcome = super().commit(writes)
+        return Outcome.DONE if outcome is Outcome.NOT_DONE else outcome
+
+
+class KeepsItsOldFailure(BadStore):
+    """Never forgets an error."""
+
+    seen_by = ("test_after_a_commit_that_did_not_happen_the_same_writes_may_be_tried_again",)
+    first: StoreError | None = None
+
+    def commit(self, writes: Sequence[Write]) -> Outcome:
+        outcome = super().commit(writes)
+        self.failure = self.first = self.first or self.failure
+        return outcome
+
+
+class CallsUnknownNotDone(BadStore):
+    """Takes a time-out for a no."""
+
+    seen_by = ("test_not_done_is_never_said_of_what_has_happened",)
+
+    def commit(self, writes: Sequence[Write]) -> Outcome:
+        outcome = super().commit(writes)
+        return Outcome.NOT_DONE if outcome is Outcome.UNKNOWN else outcome
+
+
+class CallsUnknownDone(BadStore):
+    """Takes a time-out for a yes."""
+
+    seen_by = ("test_done_is_never_said_of_what_may_not_have_happened",)
+
+    def commit(self, writes: Sequence[Write]) -> Outcome:
+        outcome = super().commit(writes)
+        return Outcome.DONE if outcome is Outcome.UNKNOWN else outcome
+
+
+class TearsWhatIsUnknown(BadStore):
+    """Stops in the middle when the disk does not answer."""
+
+    seen_by = ("test_a_commit_of_unknown_outcome_is_whole",)
+
+    def commit(self, writes: Sequence[Write]) -> Outcome:
+        torn = bool(self._faults) and self._faults[0] is Fault.UNKNOWN_LOST
+        outcome = super().commit(writes)
+        if torn and outcome is Outcome.UNKNOWN:
+            self._apply(self._freeze(writes)[: len(writes) // 2])
+        return outcome
+
+
+class GoesOnAfterUnknown(BadStore):
+    """Takes the next commit as if nothing were the matter."""
+
+    seen_by = ("test_after_an_unknown_outcome_nothing_is_served_until_the_store_is_opened_again",)
+
+    def commit(self, writes: Sequence[Write]) -> Outcome:
+        outcome = super().commit(writes)
+        self._uncertain = False
+        return outcome
+
+
+# ---- terms
+
+
+class IgnoresTheTerm(BadStore):
+    """Trusts its lock."""
+
+    seen_by = (
+        "test_a_deposed_writer_cannot_commit",
+        "test_a_handle_without_a_term_cannot_commit_to_a_claimed_store",
+    )
+
+    def commit(self, writes: Sequence[Write]) -> Outcome:
+        self._term = self._medium.term
+        return super().commit(writes)
+
+
+class TakesAnyTerm(BadStore):
+    """Writes down whatever term it is told."""
+
+    seen_by = ("test_terms_only_rise",)
+
+    def fence(self, term: int) -> None:
+        self._check_usable()
+        self._medium.term = self._term = term
+
+
+BAD_STORES: Final[tuple[type[BadStore], ...]] = tuple(
+    kind
+    for kind in list(vars().values())
+    if inspect.isclass(kind) and issubclass(kind, BadStore) and kind.seen_by
+)
+"""All deliberately faulty stores. `MemoryStore` itself passes the suite."""

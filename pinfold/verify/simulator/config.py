@@ -1,0 +1,242 @@
+"""What a seed stands for: chance that is the same everywhere, and the cluster that a run is made
+of.
+
+Everything that waits in production waits here as well, but not for long: leases, deadlines and
+back-off are short.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TypeVar
+
+from attrs import frozen
+
+from pinfold.core.client.pacing import BreakerLimits
+from pinfold.core.client.state import ClientConfig
+from pinfold.core.directory.state import DirectoryConfig, StoreSpec
+from pinfold.core.evolve import evolve
+from pinfold.core.ids import CopyId, NodeName, Peer, Tier
+from pinfold.core.node.state import NodeConfig, TierRoom
+from pinfold.core.prng import GAMMA, splitmix64
+from pinfold.loops import directory, node
+from pinfold.transport.inproc import PERFECT, Faults
+
+DIRECTORY = Peer("directory/0")
+CLUSTER = "sim"
+STORE = NodeName("s1")
+SHELLS = (Peer("client/b+"), Peer("client/b!"))
+"""Other processes with the session name of `client/b`: the first joins it, the second resumes it,
+which ends older openings.
+"""
+STRANGE = CopyId(0, 2**40, 0)
+"""A copy of another cluster, on a disk that is not ours."""
+T = TypeVar("T")
+
+
+class Chance:
+    """Splitmix: the same numbers everywhere, for ever."""
+
+    def __init__(self, seed: int) -> None:
+        self._state = seed & 0xFFFFFFFFFFFFFFFF
+
+    def below(self, limit: int) -> int:
+        bits = splitmix64(self._state)
+        self._state = (self._state + GAMMA) & 0xFFFFFFFFFFFFFFFF
+        return (bits >> 11) % limit
+
+    def pick(self, options: Sequence[T]) -> T:
+        return options[self.below(len(options))]
+
+
+@frozen
+class Shape:
+    """What one run's cluster is made of. Times in ms."""
+
+    seed: int = 0
+    shipped: bool = False
+    """All settings are the defaults that are shipped, but for the room, which is to run out.
+    Everything lasts longer then.
+    """
+    nodes: int = 2
+    with_store: bool = True
+    spill: bool = False
+    hbm: int = 0
+    """Slots of a device in each node; every other group is put there first."""
+    dram: int = 8
+    ssd: int = 8
+    bite: int = 64
+    """How much a directory does in one Tick of what is due."""
+    window: int = 8
+    batch: int = 8
+    """How many commands of a client share a number."""
+    commit_ms: int = 0
+    """A directory's steps are committed together, up to so long after the first of them."""
+    work_ms: int = 3
+    """Byte work takes up to so long."""
+    inventory_ms: int = 2_000
+    groups: int = 6
+    """The most that the directory has."""
+    quota: int = 0
+    """The most slots that a tenant may have; 0: any."""
+    balance_mib_per_s: int = 32
+    memory: bool = False
+    """The directory keeps its records in memory alone."""
+    drift: bool = False
+    """Clocks go up to a tenth faster or slower than each other."""
+    wire: Faults = PERFECT
+    through_codec: bool = False
+    eviction: str = "lru"
+    placement: str = "least_loaded"
+    directory_loop: directory.Limits = directory.Limits(batch_max=16)
+    node_loop: node.Limits = node.Limits(stop_ms=2_000)
+
+    @property
+    def names(self) -> list[str]:
+        return [f"n{index + 1}" for index in range(self.nodes)]
+
+    def ms(self, quick: int) -> int:
+        """How long something lasts that lasts `quick` ms in a cluster with short leases."""
+        return quick * PACE if self.shipped else quick
+
+
+PACE = 15
+
+STORMS = (
+    Faults(delay_ms=(0, 2)),
+    Faults(loss=0.05, duplicate=0.05, reorder=0.1, reorder_ms=30, delay_ms=(0, 5)),
+    Faults(loss=0.25, duplicate=0.2, reorder=0.3, reorder_ms=400, delay_ms=(0, 20)),
+)
+
+
+def shape_of(seed: int) -> Shape:
+    """The cluster that a seed stands for."""
+    chance = Chance(seed * 7919 + 1)
+    return Shape(
+        seed=seed,
+        nodes=2 + chance.below(2),
+        with_store=chance.below(3) > 0,
+        spill=chance.below(2) == 0,
+        groups=5 if seed % 16 == 9 else 6,
+        quota=6 if seed % 16 == 5 else 0,
+        dram=chance.pick((4, 6, 8)),
+        ssd=chance.pick((6, 8, 12)),
+        window=chance.pick((1, 4, 32)),
+        batch=1 if chance.below(4) == 0 else 8,
+        commit_ms=chance.pick((0, 0, 3, 20)),
+        work_ms=chance.pick((0, 3, 30)),
+        wire=STORMS[chance.pick((0, 0, 0, 1, 1, 2))],
+        through_codec=chance.below(16) == 0,
+        eviction=chance.pick(("lru" if seed % 2 else "adaptive", "lfu", "fifo", "ttl", "cost")),
+        placement=chance.pick(
+            ("round_robin", "least_loaded", "power_of_two", "locality", "affinity")
+        ),
+    )
+
+
+def directory_config(shape: Shape) -> DirectoryConfig:
+    """Everything that waits in production waits here as well, but not for long."""
+    stores = (StoreSpec(STORE, 12),) if shape.with_store else ()
+    if shape.shipped:
+        return DirectoryConfig(stores)
+    return DirectoryConfig(
+        stores=stores,
+        session_lease_ms_min=100,
+        node_lease_ms=1_000,
+        absent_limit_ms=4_000,
+        grace_ms=100,
+        write_ms=2_000,
+        move_ms=2_000,
+        repair_ms=300,
+        scan_ms=700,
+        backoff_ms=50,
+        backoff_ms_max=500,
+        wait_ms_max=3_000,
+        window=32,
+        batch_items=8,
+        session_holds_max=40,
+        eviction=shape.eviction,
+        placement=shape.placement,
+        spill=shape.spill,
+        high=900,
+        low=600,
+        drain_moves_max=2,
+        housekeeping_items=shape.bite,
+        groups_max=shape.groups,
+        quotas=(("*", shape.quota),) if shape.quota else (),
+        balance_mib_per_s=shape.balance_mib_per_s,
+    )
+
+
+def node_config(shape: Shape, name: str, address: str) -> NodeConfig:
+    slabs = {Tier.HBM: shape.hbm, Tier.DRAM: shape.dram}
+    rooms = [
+        TierRoom(tier, slots, high_percent=75, low_percent=50)
+        for tier, slots in slabs.items()
+        if slots
+    ]
+    tiers = (*rooms, *([TierRoom(Tier.SSD, shape.ssd, slab=False)] if shape.ssd else []))
+    node = NodeConfig(
+        NodeName(name),
+        Peer(address),
+        (DIRECTORY,),
+        tiers,
+        (STORE,) if shape.with_store else (),
+        group_slots=3,
+    )
+    if shape.shipped:
+        return node
+    return evolve(
+        node,
+        heartbeat_ms=200,
+        inventory_ms=shape.inventory_ms,
+        register_ms=100,
+        register_ms_max=500,
+        move_retry_ms=100,
+        fetch_chunk=2,
+        fetch_timeout_ms=200,
+        fetch_retry_ms=30,
+        fetch_tries_max=6,
+        job_ms=4_000,
+        release_retry_ms=50,
+        release_retry_ms_max=500,
+        guard_stuck_ms=2_000,
+        inventory_part=3,
+        unreadable_limit_ms=500,
+    )
+
+
+def client_config(shape: Shape, client: str, life: int) -> ClientConfig:
+    """`client/b` has a named session, which its next life resumes; a shell has the same name, and
+    joins or takes over.
+    """
+    session = "b" if client.startswith("client/b") else ""
+    config = ClientConfig(
+        Peer(client),
+        (DIRECTORY,),
+        f"{client}-{life}",
+        seed=shape.seed + life,
+        session_name=session,
+        join_session=client == SHELLS[0],
+    )
+    if shape.shipped:
+        return config
+    return evolve(
+        config,
+        batch_max=shape.batch,
+        flight_bytes_max=64,
+        lease_ms=2_000,
+        attempt_ms=100,
+        node_attempt_ms=200,
+        backoff_ms=10,
+        backoff_max_ms=200,
+        await_slice_ms=300,
+        reserve_wait_ms=500,
+        background_ms=3_000,
+        window=shape.window,
+        write_chunk_bytes=32,
+        read_chunk_bytes=32,
+        write_window=2,
+        read_window=2,
+        breaker=BreakerLimits(failures=8, pause_ms=50, pause_max_ms=200, probe_ms=200),
+    )

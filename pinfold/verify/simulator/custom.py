@@ -1,0 +1,71 @@
+"""A user's own faults, loaded from a Python file (`pinfold simulate --faults FILE`)."""
+
+from __future__ import annotations
+
+import runpy
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import wraps
+from inspect import isfunction, signature
+from pathlib import Path
+from typing import Final
+
+from pinfold.core.errors import PinfoldError
+from pinfold.verify.simulator.actions import POOLS, Action
+from pinfold.verify.simulator.fault_actions import ACTIONS, SHOWS
+from pinfold.verify.simulator.model import Run
+
+WEIGHT_MAX: Final = 1_000
+
+
+class BadFaults(PinfoldError):
+    """A file of faults is invalid. Nothing was run."""
+
+    exit_code = 2
+
+
+@contextmanager
+def registered(path: Path | None) -> Iterator[dict[Action, int]]:
+    """Make the file's faults available as actions while the block runs, and yield their weights."""
+    faults = (
+        {} if path is None else {_counted(fault): weight for fault, weight in _load(path).items()}
+    )
+    for fault in faults:
+        ACTIONS[fault.__name__], SHOWS[fault] = fault, (fault.__name__,)
+    try:
+        yield faults
+    finally:
+        for fault in faults:
+            del ACTIONS[fault.__name__], SHOWS[fault]
+
+
+def _load(path: Path) -> dict[Action, int]:
+    try:
+        faults = runpy.run_path(str(path)).get("FAULTS")
+    except Exception as error:
+        raise BadFaults(f"cannot load {path}: {type(error).__name__}: {error}") from error
+    if not isinstance(faults, dict) or not faults or not all(map(isfunction, faults)):
+        raise BadFaults(f"{path} must define FAULTS = {{function: weight}}")
+    names = [*ACTIONS, "rest", *[fault.__name__ for fault in faults]]
+    for fault, weight in faults.items():
+        name, parameters = fault.__name__, list(signature(fault).parameters)
+        if names.count(name) > 1 or not name.isidentifier():
+            raise BadFaults(f"{path}: the name {name} is taken or invalid; rename the function")
+        if type(weight) is not int or not 1 <= weight <= WEIGHT_MAX:
+            raise BadFaults(
+                f"{path}: the weight of {name} must be 1 to {WEIGHT_MAX}, not {weight!r}"
+            )
+        if not parameters or not set(parameters[1:]) <= POOLS.keys():
+            raise BadFaults(
+                f"{path}: {name} must take the run, then parameters among {', '.join(POOLS)}"
+            )
+    return faults
+
+
+def _counted(fault: Action) -> Action:
+    @wraps(fault)
+    def action(run: Run, *numbers: int) -> None:
+        run.world.counts.note(fault.__name__)
+        fault(run, *numbers)
+
+    return action

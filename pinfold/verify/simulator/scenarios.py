@@ -1,0 +1,63 @@
+"""A failed run as readable steps, and the replay of its scenario file."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import nullcontext
+from pathlib import Path
+from typing import Final
+
+from pinfold.core.ids import MovePolicy
+from pinfold.verify.mutants import planted
+from pinfold.verify.simulator.actions import LENGTHS, TIMEOUTS, arguments
+from pinfold.verify.simulator.config import STORE, Shape
+from pinfold.verify.simulator.custom import registered
+from pinfold.verify.simulator.fault_actions import ACTIONS
+from pinfold.verify.simulator.model import CLIENTS
+from pinfold.verify.simulator.run import BadLine, SimPlay, Step
+
+FAULTS_FILE: Final = "faults: "
+"""Starts the comment of a scenario that names its file of faults, relative to the scenario."""
+
+
+def describe(step: Step, shape: Shape) -> str:
+    """An action with names and durations in place of its numbers."""
+    meanings: dict[str, Sequence[str]] = {
+        "client": CLIENTS,
+        "place": [*shape.names, "any", STORE],
+        "goal": [*shape.names, STORE],
+        "policy": [policy.name for policy in MovePolicy],
+        "timeout": [f"{shape.ms(ms)}ms" for ms in TIMEOUTS],
+        "length": [f"{shape.ms(ms)}ms" for ms in LENGTHS],
+    }
+    name, numbers = step
+    words = [name.replace("_", " ")]
+    for key, number in zip(arguments(ACTIONS[name]), numbers, strict=True):
+        values = meanings.get(key, [f"g{number}" if key in ("group", "other") else str(number)])
+        words.append(f"{key}={values[number % len(values)]}")
+    return " ".join(words)
+
+
+def replay(path: str | Path, *, mutant: str = "") -> None:
+    """Replay a file written by `pinfold simulate --scenario`.
+
+    Raises the run's failure if it still occurs.
+    """
+    file = Path(path)
+    lines = file.read_text(encoding="utf-8-sig").partition("\n----")[0].splitlines()
+    faults = next(
+        (
+            file.parent / line.split(FAULTS_FILE, 1)[1]
+            for line in lines
+            if line.startswith(f"# {FAULTS_FILE}")
+        ),
+        None,
+    )
+    match [words for line in lines if (words := line.partition("#")[0].split())]:
+        case [["simulate", seed, profile], *steps] if seed.isdecimal():
+            with registered(faults), planted(mutant) if mutant else nullcontext():
+                play = SimPlay(int(seed), profile)
+                for words in steps:
+                    play.do(words)
+        case _:
+            raise BadLine(f"{file} must start with `simulate SEED PROFILE`")

@@ -1,0 +1,93 @@
+"""Measures usable hits on a simulated cluster: the real client, directory and node state machines,
+on virtual time.
+
+Requests are built by the code behind `find_prefix` and `store_chain`. A chunk is one slot, and no
+bytes are kept.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Mapping, Sequence
+from typing import Any, Final
+
+from pinfold.client import chains
+from pinfold.core.client.calls import Call, Calls, Done, Op
+from pinfold.core.client.state import ClientConfig
+from pinfold.core.directory.records.transitions import is_readable
+from pinfold.core.directory.state import DirectoryConfig
+from pinfold.core.evolve import evolve
+from pinfold.core.ids import Key, Layout, Peer, Tier, group_id
+from pinfold.core.node.state import NodeConfig, TierRoom
+from pinfold.embedded import DIRECTORY, EmbeddedCluster, EmbeddedConfig
+
+ENGINE: Final = Peer("client/engine")
+LAYOUT: Final = Layout()
+Chain = Sequence[Hashable]
+
+
+def keys_of(chain: Chain, tenant: str = "tenant") -> list[Key]:
+    return [Key(tenant, "model", "1", LAYOUT, str(block), 1) for block in chain]
+
+
+class EngineCluster(EmbeddedCluster):
+    """Nodes with the given capacities in chunks, each on a host of its own name, and one engine on
+    `host`.
+    """
+
+    def __init__(self, capacities: Mapping[str, int], *, host: str = "", **settings: Any) -> None:
+        self.capacities = dict(capacities)
+        self.node_settings: dict[str, Any] = {}
+        self.failed_stores = 0
+        directory = DirectoryConfig(**settings)
+        super().__init__(
+            EmbeddedConfig(
+                tuple(capacities), directory=directory, inventory_ms=60_000, checks=False
+            )
+        )
+        self.add_client(ClientConfig(ENGINE, (DIRECTORY,), "engine", host=host))
+        self.settle()
+
+    def node_config(self, name: str) -> NodeConfig:
+        tiers = (TierRoom(Tier.DRAM, self.capacities[name]),)
+        return evolve(super().node_config(name), tiers=tiers, host=name, **self.node_settings)
+
+    def serve(
+        self, chain: Chain, *, tenant: str = "tenant", step: int = 256, **options: Any
+    ) -> int:
+        """Find a request's prefix and store the rest, `step` chunks at a time.
+
+        Returns the usable hits.
+        """
+        self.advance(1)
+        keys = keys_of(chain, tenant)
+        routes: chains.Routes = []
+        for lookup in chains.lookups(keys, "", True):
+            found = self.call(ENGINE, lookup.op)
+            assert isinstance(found, Done), found
+            routes += lookup.finish(found.value)
+        hits = chains.prefix_length(routes)
+        for start in range(hits, len(keys), step):
+            groups, parents = chains.linked(keys, [[b"x"]] * min(step, len(keys) - start), start)
+            self._call_all([put.op for put in chains.puts(groups, parents, **options)])
+        return hits
+
+    def _call_all(self, ops: list[Op]) -> None:
+        replies = self.members[ENGINE].replies
+        self.tell(ENGINE, Calls(tuple(Call(f"{self.steps}.{at}", op) for at, op in enumerate(ops))))
+        self.settle()
+        while len(replies) < len(ops):
+            self.advance(10)
+        self.failed_stores += sum(not isinstance(outcome, Done) for _, outcome in replies)
+        replies.clear()
+
+    def nodes_of(self, chain: Chain, tenant: str = "tenant") -> list[set[str]]:
+        """Where each chunk can be read. This does not count as a use."""
+        copies = [self.state.copies.get(group_id(key), ()) for key in keys_of(chain, tenant)]
+        return [{copy.node for copy in each if is_readable(copy)} for each in copies]
+
+    def usable(self, chain: Chain, without: str = "") -> int:
+        """The length of the readable prefix, if the node `without` were lost."""
+        return next(
+            (at for at, nodes in enumerate(self.nodes_of(chain)) if not nodes - {without}),
+            len(chain),
+        )

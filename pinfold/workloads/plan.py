@@ -1,0 +1,147 @@
+"""Capacity planning: the usable-prefix hit rate of a trace, by capacity and eviction policy."""
+
+from __future__ import annotations
+
+import gc
+import os
+from collections.abc import Sequence
+from concurrent.futures import ProcessPoolExecutor
+from functools import partial
+from multiprocessing import get_context
+from typing import Final
+
+from attrs import frozen
+
+from pinfold.core.ids import SLOT_BYTES, GroupId, slots_of
+from pinfold.settings.units import about_size
+from pinfold.workloads import plot
+from pinfold.workloads.cache_model import exact_lru, group_ids, usable_hits
+from pinfold.workloads.trace import TraceRequest
+
+DEFAULT_ROWS: Final = 8
+PARALLEL_CHUNKS: Final = 50_000
+"""From this trace length on, capacities are modelled in parallel processes."""
+
+
+@frozen
+class Row:
+    capacity_bytes: int
+    capacity_chunks: int
+    hit_rates: dict[str, float]
+
+
+@frozen
+class Plan:
+    """The result of `pinfold plan`. Rates are shares of `chunks`, starting from an empty cache."""
+
+    requests: int
+    chunks: int
+    chunk_tokens: int
+    chunk_bytes: int
+    working_set_bytes: int
+    unbounded_hit_rate: float
+    rows: list[Row]
+
+    def summary(self) -> list[str]:
+        return [
+            (
+                f"{self.requests:,} requests, {self.chunks:,} chunks of {self.chunk_tokens} "
+                f"tokens ({about_size(self.chunk_bytes)})."
+            ),
+            (
+                f"Caching everything takes {about_size(self.working_set_bytes)} and gives "
+                f"{self.unbounded_hit_rate:.1%} usable hits."
+            ),
+        ]
+
+    def table(self) -> list[list[str]]:
+        """A header, and one row per capacity."""
+        return [["capacity", "chunks", *self.rows[0].hit_rates]] + [
+            [
+                about_size(row.capacity_bytes),
+                f"{row.capacity_chunks:,}",
+                *(f"{rate:.1%}" for rate in row.hit_rates.values()),
+            ]
+            for row in self.rows
+        ]
+
+    def html(self) -> str:
+        title = "Usable-prefix hit rate"
+        series = [
+            plot.Series(
+                policy, [(row.capacity_bytes / 2**30, row.hit_rates[policy]) for row in self.rows]
+            )
+            for policy in self.rows[0].hit_rates
+        ]
+        series.append(
+            plot.Series("unbounded", [(x, self.unbounded_hit_rate) for x, _ in series[0].points])
+        )
+        chart = plot.line_chart(
+            title,
+            series,
+            "capacity, GiB",
+            max(0.05, self.unbounded_hit_rate),
+            percent=True,
+            log_x=True,
+        )
+        head, *rows = self.table()
+        return plot.page(
+            "pinfold plan", " ".join(self.summary()), [chart, plot.table(title, head, rows)]
+        )
+
+
+def chain_of(request: TraceRequest, chunk_tokens: int) -> list[GroupId]:
+    """The prompt's whole chunks, which are what an engine stores.
+
+    A chunk is named by its last block.
+    """
+    step = chunk_tokens // request.block_tokens
+    whole = request.input_length // request.block_tokens if request.input_length else None
+    return group_ids(request.hash_ids[step - 1 : whole : step])
+
+
+def _row(
+    chains: Sequence[Sequence[GroupId]], chunk_bytes: int, policies: Sequence[str], size: int
+) -> Row:
+    count, chunks = size // chunk_bytes, sum(map(len, chains))
+    return Row(
+        size, count, {name: sum(usable_hits(chains, count, name)) / chunks for name in policies}
+    )
+
+
+def make_plan(
+    chains: Sequence[Sequence[GroupId]],
+    chunk_tokens: int,
+    token_bytes: int,
+    policies: Sequence[str],
+    capacities: Sequence[int],
+) -> Plan:
+    """Model each policy at each capacity in bytes: by default, powers of two up to the working set.
+    Needs at least one chunk.
+    """
+    chunk_bytes = slots_of((chunk_tokens * token_bytes,)) * SLOT_BYTES
+    chunks = sum(map(len, chains))
+    working_set = len({group for chain in chains for group in chain}) * chunk_bytes
+    if not capacities:
+        largest = 1 << working_set.bit_length()
+        capacities = [
+            largest >> shift for shift in range(DEFAULT_ROWS) if largest >> shift >= chunk_bytes
+        ]
+    sizes = sorted(set(capacities))
+    row = partial(_row, chains, chunk_bytes, policies)
+    if chunks < PARALLEL_CHUNKS:
+        rows = list(map(row, sizes))
+    else:
+        with ProcessPoolExecutor(
+            min(len(sizes), os.cpu_count() or 1), get_context("spawn"), gc.disable
+        ) as pool:
+            rows = list(pool.map(row, sizes))
+    return Plan(
+        len(chains),
+        chunks,
+        chunk_tokens,
+        chunk_bytes,
+        working_set,
+        sum(exact_lru(chains, chunks)) / chunks,
+        rows,
+    )

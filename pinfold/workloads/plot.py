@@ -1,0 +1,370 @@
+"""Plots as inline SVG, and the one HTML file they stand in: no library, no network, readable in
+light and dark.
+
+A chart is a string. Colours are CSS variables of `page`, so that both schemes look right; shapes
+and dashes tell the series apart as well, for eyes and printers without colour. Every text from
+outside is escaped.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from html import escape
+from itertools import groupby
+from math import ceil, floor, isnan, log10
+
+from attrs import define, field
+
+WIDTH, LEFT, RIGHT, TOP, BOTTOM = 720, 64, 20, 16, 44
+SERIES_STYLES = 6
+"""Colours and dashes that the style sheet knows; a seventh series looks like the first."""
+
+Point = tuple[float, float]
+
+
+@define
+class Series:
+    """One line of a chart. `points` in rising x; it has a gap where y is NaN."""
+
+    name: str
+    points: Sequence[Point]
+
+
+@define
+class Mark:
+    """A vertical line at `x`: something happened here."""
+
+    x: float
+    label: str
+
+
+@define
+class Axis:
+    """From a value to a place on the page. `low < high`; with `log` both are above 0."""
+
+    low: float
+    high: float
+    start: float
+    end: float
+    log: bool = False
+    ticks: list[float] = field(factory=list)
+
+    def at(self, value: float) -> float:
+        low, high, here = self.low, self.high, min(max(value, self.low), self.high)
+        if self.log:
+            low, high, here = log10(low), log10(high), log10(here)
+        return self.start + (self.end - self.start) * (here - low) / (high - low)
+
+
+def linear_axis(high: float, start: float, end: float, ticks: int = 5) -> Axis:
+    """From 0 to a round number at or above `high`."""
+    step = _round_step(max(high, 1e-9) / ticks)
+    count = max(1, ceil(high / step - 1e-9))
+    return Axis(0.0, step * count, start, end, ticks=[step * number for number in range(count + 1)])
+
+
+def log_axis(low: float, high: float, start: float, end: float) -> Axis:
+    """Whole decades around `low` and `high`; 0 is drawn at the lowest."""
+    low = low if low > 0 else min(1.0, high if high > 0 else 1.0)
+    first = floor(log10(low))
+    last = max(first + 1, ceil(log10(max(high, low))))
+    ticks = [10.0**power for power in range(first, last + 1)]
+    return Axis(ticks[0], ticks[-1], start, end, True, ticks)
+
+
+def tight_log_axis(low: float, high: float, start: float, end: float) -> Axis:
+    """From just `low` to just `high`, both above 0, with ticks at 1, 2 and 5 of each decade."""
+    high = max(high, low * 1.01)
+    decades = range(floor(log10(low)), ceil(log10(high)) + 1)
+    ticks = [times * 10.0**power for power in decades for times in (1, 2, 5)]
+    return Axis(low, high, start, end, True, [tick for tick in ticks if low <= tick <= high])
+
+
+def _round_step(step: float) -> float:
+    unit = 10.0 ** floor(log10(step))
+    return next(unit * times for times in (1, 2, 2.5, 5, 10) if unit * times >= step * (1 - 1e-9))
+
+
+def number(value: float) -> str:
+    """A figure for people: three digits or so, k and M for the large."""
+    for size, suffix in ((1e9, " G"), (1e6, " M"), (1e4, " k")):
+        if abs(value) >= size:
+            return f"{value / (1e3 if suffix == ' k' else size):.3g}{suffix}"
+    return f"{value:,.0f}" if value == int(value) else f"{value:.3g}"
+
+
+def micros(value_us: float) -> str:
+    """A time in us for people, in the unit that suits it."""
+    for size, unit in ((1e6, "s"), (1e3, "ms")):
+        if value_us >= size:
+            return f"{value_us / size:.3g} {unit}"
+    return f"{value_us:.3g} us"
+
+
+# ---- pieces
+
+
+def _text(x: float, y: float, text: str, anchor: str = "start", kind: str = "") -> str:
+    css = f' class="{kind}"' if kind else ""
+    return f'<text x="{x:.1f}" y="{y:.1f}" text-anchor="{anchor}"{css}>{escape(text)}</text>'
+
+
+def _line(x1: float, y1: float, x2: float, y2: float, kind: str) -> str:
+    return f'<line x1="{x1:.1f}" y1="{y1:.1f}" x2="{x2:.1f}" y2="{y2:.1f}" class="{kind}"/>'
+
+
+def _svg(height: float, label: str, parts: Sequence[str]) -> str:
+    body = "\n".join(parts)
+    return (
+        f'<svg viewBox="0 0 {WIDTH} {height:.0f}" role="img" '
+        f'aria-label="{escape(label, quote=True)}">\n{body}\n</svg>'
+    )
+
+
+def figure(title: str, svg: str, caption: str = "", legend: Sequence[str] = ()) -> str:
+    """A chart with its title, the names of its series in their styles, and a sentence below it."""
+    keys = "".join(
+        f'<span class="key"><svg viewBox="0 0 30 10"><line x1="1" y1="5" x2="29" y2="5"'
+        f' class="line s{at % SERIES_STYLES}"/></svg>{escape(name)}</span>'
+        for at, name in enumerate(legend)
+    )
+    top = f'<div class="legend">{keys}</div>' if keys else ""
+    under = f"<p>{escape(caption)}</p>" if caption else ""
+    return f"<figure><figcaption>{escape(title)}</figcaption>{top}{svg}{under}</figure>"
+
+
+def empty(title: str) -> str:
+    """In place of a chart that has nothing to show."""
+    return (
+        f'<figure><figcaption>{escape(title)}</figcaption><p class="none">nothing '
+        "happened</p></figure>"
+    )
+
+
+# ---- charts
+
+
+def line_chart(
+    title: str,
+    series: Sequence[Series],
+    x_name: str,
+    y_max: float,
+    *,
+    percent: bool = False,
+    marks: Sequence[Mark] = (),
+    log_x: bool = False,
+    caption: str = "",
+) -> str:
+    """Lines over a common x.
+
+    `percent`: y is a share of 1. Labels of marks stand in up to three rows above the plot. With
+    `log_x` all x are above 0.
+    """
+    points = [point for one in series for point in one.points]
+    if not points:
+        return empty(title)
+    top = TOP + (14 * min(3, len(marks)))
+    height = top + 200 + BOTTOM
+    bottom, right = height - BOTTOM, WIDTH - RIGHT
+    xs = [x for x, _ in points]
+    if log_x:
+        x_axis = tight_log_axis(min(xs), max(xs), LEFT, right)
+    else:
+        x_axis = linear_axis(max(xs), LEFT, right, 8)
+        # The last sample ends the plot: an empty rest would look as if the run had stopped early.
+        x_axis.high = max(1e-9, *xs)
+    y_axis = linear_axis(y_max, bottom, top)
+    parts = []
+    for tick in y_axis.ticks:
+        parts.append(_line(LEFT, y_axis.at(tick), right, y_axis.at(tick), "grid"))
+        name = f"{tick * 100:.0f} %" if percent else number(tick)
+        parts.append(_text(LEFT - 8, y_axis.at(tick) + 4, name, "end"))
+    for tick in x_axis.ticks:
+        if tick <= x_axis.high and x_axis.at(tick) <= right:
+            parts.append(_line(x_axis.at(tick), bottom, x_axis.at(tick), bottom + 4, "axis"))
+            parts.append(_text(x_axis.at(tick), bottom + 18, number(tick), "middle"))
+    parts.append(_line(LEFT, bottom, right, bottom, "axis"))
+    parts.append(_text((LEFT + right) / 2, height - 8, x_name, "middle", "name"))
+    for at, mark in enumerate(sorted(marks, key=lambda mark: mark.x)):
+        x, y = x_axis.at(mark.x), TOP - 4 + 14 * (at % 3)
+        parts.append(_line(x, y + 3, x, bottom, "mark"))
+        late = x > WIDTH * 0.75
+        parts.append(
+            _text(x - 4 if late else x + 4, y + 4, mark.label, "end" if late else "start", "fault")
+        )
+    for at, one in enumerate(series):
+        parts.append(_curve(one, x_axis, y_axis, at, percent))
+    return figure(title, _svg(height, title, parts), caption, [one.name for one in series])
+
+
+def _curve(one: Series, x_axis: Axis, y_axis: Axis, at: int, percent: bool) -> str:
+    style = f"s{at % SERIES_STYLES}"
+    parts = []
+    for is_gap, points in groupby(one.points, lambda point: isnan(point[1])):
+        if is_gap:
+            continue
+        placed = [(x, y, x_axis.at(x), y_axis.at(y)) for x, y in points]
+        path = " ".join(f"{px:.1f},{py:.1f}" for _, _, px, py in placed)
+        parts.append(f'<polyline points="{path}" class="line {style}"/>')
+        for x, y, px, py in placed if len(one.points) <= 24 else ():
+            value = f"{y * 100:.1f} %" if percent else number(y)
+            tip = escape(f"{one.name}: {value} at {number(x)}")
+            parts.append(
+                f'<circle cx="{px:.1f}" cy="{py:.1f}" r="3" class="dot '
+                f'{style}"><title>{tip}</title></circle>'
+            )
+    return "".join(parts)
+
+
+def bar_chart(
+    title: str, bars: Sequence[tuple[str, float]], unit: str = "", caption: str = ""
+) -> str:
+    """Horizontal bars in the given order, each with its value at its end."""
+    if not bars:
+        return empty(title)
+    left = min(WIDTH / 2, 24 + 7 * max(len(name) for name, _ in bars))
+    axis = linear_axis(max(0.0, *(value for _, value in bars)), left, WIDTH - 90)
+    parts = []
+    for row, (name, value) in enumerate(bars):
+        y = TOP + 24 * row
+        tip = escape(f"{name}: {value:g}{unit}")
+        parts.append(_text(left - 8, y + 13, name, "end"))
+        parts.append(
+            f'<rect x="{left:.1f}" y="{y}" width="{max(1.0, axis.at(value) - left):.1f}" '
+            f'height="17" rx="2" class="bar"><title>{tip}</title></rect>'
+        )
+        parts.append(
+            _text(max(axis.at(value), left + 1) + 6, y + 13, f"{number(value)}{unit}", kind="value")
+        )
+    return figure(title, _svg(TOP + 24 * len(bars) + 4, title, parts), caption)
+
+
+def span_chart(
+    title: str, rows: Sequence[tuple[str, float, float, float]], caption: str = ""
+) -> str:
+    """One row per operation: p50, p99 and p999 in us, as three marks on a bar over a common
+    logarithmic axis.
+    """
+    if not rows:
+        return empty(title)
+    left = min(WIDTH / 2, 24 + 7 * max(len(row[0]) for row in rows))
+    axis = log_axis(min(row[1] for row in rows), max(row[3] for row in rows), left, WIDTH - 24)
+    bottom = TOP + 26 * len(rows) + 4
+    parts = []
+    for tick in axis.ticks:
+        parts.append(_line(axis.at(tick), TOP - 6, axis.at(tick), bottom, "grid"))
+        parts.append(_text(axis.at(tick), bottom + 16, micros(tick), "middle"))
+    for row, (name, p50, p99, p999) in enumerate(rows):
+        y = TOP + 26 * row + 11
+        a, b, c = axis.at(p50), axis.at(p99), axis.at(p999)
+        tip = escape(f"{name}: p50 {micros(p50)}, p99 {micros(p99)}, p999 {micros(p999)}")
+        parts.append(_text(left - 8, y + 4, name, "end"))
+        parts.append(
+            f"<g><title>{tip}</title>{_line(a, y, b, y, 'span')}{_line(b, y, c, y, 'thin')}"
+            f'<circle cx="{a:.1f}" cy="{y}" r="5" class="dot s0"/>'
+            f'<rect x="{b - 4:.1f}" y="{y - 4}" width="8" height="8" class="dot s1"/>'
+            f'<path d="M{c:.1f} {y - 6} l6 11 h-12 z" class="dot s2"/></g>'
+        )
+    note = caption or "circle p50, square p99, triangle p999"
+    return figure(title, _svg(bottom + 24, title, parts), note)
+
+
+STYLE = """
+:root { color-scheme: light dark;
+  --page: #fbfbf9; --card: #ffffff; --ink: #1d2329; --soft: #5b6670; --rule: #dfe2e0; --good: #1b7f4d; --bad: #b3261e;
+  --c0: #0b62a8; --c1: #b8500a; --c2: #2e7d4f; --c3: #8a3f8f; --c4: #8a6d00; --c5: #4d5963; }
+@media (prefers-color-scheme: dark) { :root {
+  --page: #14181c; --card: #1b2126; --ink: #e7eaec; --soft: #a0abb4; --rule: #333c44; --good: #5cc98f; --bad: #ff8a80;
+  --c0: #6cb6f5; --c1: #f5a263; --c2: #74d09b; --c3: #d79adb; --c4: #e3c45c; --c5: #b4bec7; } }
+* { box-sizing: border-box; }
+body { margin: 0 auto; max-width: 1560px; padding: 28px 24px 60px; background: var(--page); color: var(--ink);
+  font: 15px/1.5 system-ui, "DejaVu Sans", sans-serif; }
+h1 { font-size: 24px; margin: 0 0 4px; } h2 { font-size: 17px; margin: 32px 0 10px; }
+.about { color: var(--soft); margin: 0 0 18px; }
+.verdict { border-left: 5px solid var(--good); background: var(--card); padding: 10px 16px; margin: 0 0 18px; }
+.verdict.bad { border-color: var(--bad); } .verdict b { color: var(--good); } .verdict.bad b { color: var(--bad); }
+.verdict ul { margin: 6px 0 0; padding-left: 20px; overflow-wrap: anywhere; }
+.tiles { display: grid; grid-template-columns: repeat(auto-fill, minmax(150px, 1fr)); gap: 10px; }
+.tile { background: var(--card); border: 1px solid var(--rule); padding: 8px 12px; }
+.tile b { display: block; font-size: 20px; font-variant-numeric: tabular-nums; overflow-wrap: anywhere; }
+.tile span { color: var(--soft); font-size: 13px; }
+.charts { display: grid; grid-template-columns: repeat(auto-fit, minmax(min(100%, 560px), 1fr)); gap: 14px; }
+figure { margin: 0; max-width: 1000px; padding: 14px; background: var(--card); border: 1px solid var(--rule); }
+figure, .tile { border-radius: 6px; }
+figcaption { font-weight: 600; margin-bottom: 6px; } figure p { margin: 6px 0 0; color: var(--soft); font-size: 13px; }
+figure > svg { width: 100%; height: auto; display: block; } .none { font-style: italic; }
+.legend { display: flex; flex-wrap: wrap; gap: 2px 16px; font-size: 13px; color: var(--soft); margin-bottom: 4px; }
+.key svg { width: 30px; height: 10px; margin-right: 5px; }
+svg text { font-size: 12px; fill: var(--soft); } svg text.value { fill: var(--ink); }
+svg text.fault { fill: var(--bad); font-size: 11px; }
+.grid { stroke: var(--rule); } .axis { stroke: var(--soft); }
+.mark { stroke: var(--bad); stroke-dasharray: 3 3; opacity: .75; }
+.bar { fill: var(--c0); } .span { stroke: var(--soft); stroke-width: 5; opacity: .45; }
+.thin { stroke: var(--soft); stroke-width: 2; opacity: .45; }
+.line { fill: none; stroke-width: 2; stroke-linejoin: round; }
+.line.s0 { stroke: var(--c0); } .line.s1 { stroke: var(--c1); stroke-dasharray: 7 3; }
+.line.s2 { stroke: var(--c2); stroke-dasharray: 2 3; } .line.s3 { stroke: var(--c3); stroke-dasharray: 9 3 2 3; }
+.line.s4 { stroke: var(--c4); stroke-dasharray: 12 4; } .line.s5 { stroke: var(--c5); stroke-dasharray: 4 2; }
+.dot.s0 { fill: var(--c0); } .dot.s1 { fill: var(--c1); } .dot.s2 { fill: var(--c2); }
+.dot.s3 { fill: var(--c3); } .dot.s4 { fill: var(--c4); } .dot.s5 { fill: var(--c5); }
+.tables { display: flex; flex-wrap: wrap; gap: 14px; align-items: flex-start; }
+.wide { overflow-x: auto; max-width: 100%; }
+table { border-collapse: collapse; background: var(--card); border: 1px solid var(--rule); font-size: 14px; }
+caption { text-align: left; font-weight: 600; padding: 6px 0; }
+th, td { padding: 4px 12px; border-top: 1px solid var(--rule); text-align: right; white-space: nowrap;
+  font-variant-numeric: tabular-nums; }
+th:first-child, td:first-child { text-align: left; } th { color: var(--soft); font-weight: 600; }
+details { margin-top: 28px; } summary { cursor: pointer; color: var(--soft); }
+pre { background: var(--card); border: 1px solid var(--rule); padding: 12px; overflow-x: auto; font-size: 12.5px; }
+"""
+
+
+def tiles(figures: Sequence[tuple[str, str]]) -> str:
+    """The figures one looks for first: `(name, value)`."""
+    cells = "".join(
+        f'<div class="tile"><b>{escape(value)}</b><span>{escape(name)}</span></div>'
+        for name, value in figures
+    )
+    return f'<div class="tiles">{cells}</div>'
+
+
+def table(title: str, head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+    """A table; the first column holds names. Empty text for no rows."""
+    if not rows:
+        return ""
+    top = "".join(f'<th scope="col">{escape(name)}</th>' for name in head)
+    body = "".join(
+        f"<tr>{''.join(f'<td>{escape(cell)}</td>' for cell in row)}</tr>\n" for row in rows
+    )
+    return (
+        f'<div class="wide"><table><caption>{escape(title)}</caption>'
+        f"<thead><tr>{top}</tr></thead><tbody>\n{body}</tbody></table></div>"
+    )
+
+
+def verdict(good: bool, sentence: str, problems: Sequence[str] = ()) -> str:
+    """What the run proved, or did not, before anything else."""
+    lines = "".join(f"<li>{escape(problem)}</li>" for problem in problems)
+    below = f"<ul>{lines}</ul>" if lines else ""
+    return (
+        f'<div class="verdict{"" if good else " bad"}"><b>{"Passed." if good else "Failed."}</b>'
+        f" {escape(sentence)}{below}</div>"
+    )
+
+
+def charts(figures: Sequence[str]) -> str:
+    """Charts of `pinfold.workloads.plot`, side by side where there is room."""
+    return f'<div class="charts">{"".join(figures)}</div>'
+
+
+def page(title: str, about: str, parts: Sequence[str], raw: str = "") -> str:
+    """The whole file. `raw` is shown folded at the end: the figures behind the pictures."""
+    body = "\n".join(parts)
+    folded = f"<details><summary>As JSON</summary><pre>{escape(raw)}</pre></details>" if raw else ""
+    return (
+        '<!DOCTYPE html>\n<html lang="en">\n<head>\n<meta charset="utf-8">\n'
+        '<meta name="viewport" content="width=device-width, initial-scale=1">\n'
+        f"<title>{escape(title)}</title>\n<style>{STYLE}</style>\n</head>\n<body>\n"
+        f'<h1>{escape(title)}</h1>\n<p class="about">{escape(about)}</p>\n{body}\n{folded}\n'
+        "</body>\n</html>\n"
+    )

@@ -1,0 +1,321 @@
+"""Request traces in the Mooncake format: one JSON object per line.
+
+    {"timestamp": 27482, "input_length": 6955, "output_length": 52, "hash_ids": [46, 47, 48, ...]}
+
+Only `hash_ids` is required: one hash per block of the prompt, chained or not. The reader streams,
+and stops at the first invalid line with an error that names it.
+"""
+
+from __future__ import annotations
+
+import bz2
+import codecs
+import gzip
+import json
+import lzma
+import zlib
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, suppress
+from datetime import UTC, datetime
+from hashlib import blake2b
+from io import BufferedReader, TextIOWrapper
+from itertools import chain, count, islice
+from pathlib import Path
+from typing import Any, Final
+
+from attrs import define, evolve
+
+from pinfold.core.errors import PinfoldError
+
+BLOCK_TOKENS: Final = 512
+"""Tokens of the prompt behind one hash id; the last block of a prompt may have fewer."""
+
+LINE_BYTES_MAX: Final = 1 << 20
+"""The longest line that is read: about 100,000 hash ids, or a prompt of 50 million tokens."""
+
+INT_MAX: Final = (1 << 63) - 1
+"""The largest number in a trace, so that it fits every wire and store."""
+
+NO_TIME: Final = -1
+"""The timestamp of a request that has none."""
+
+SAMPLE_REQUESTS: Final = 1_000
+"""The block size is inferred from this many requests at the start of a trace."""
+
+_DECOMPRESSORS: Final[dict[bytes, Callable[[Any], Any]]] = {
+    b"\x1f\x8b": gzip.open,
+    b"BZh": bz2.open,
+    b"\xfd7zXZ": lzma.open,
+}
+_UNSUPPORTED: Final = {
+    b"\x28\xb5\x2f\xfd": "is compressed with zstd: decompress it with `zstd -d`",
+    b"PK\x03\x04": "is a ZIP archive: extract the trace first",
+    b"PAR1": "is a Parquet file: convert it to JSON Lines",
+}
+_NO_HASHES: Final = (
+    "no block hashes: the field hash_ids is missing, and prefix reuse cannot be derived from "
+    "lengths or times"
+)
+
+
+class TraceError(PinfoldError):
+    """A trace file is unreadable or malformed.
+
+    `line` is the 1-based line number, or 0 for an error about the whole file.
+    """
+
+    exit_code = 2
+
+    def __init__(self, file: str, line: int, what: str) -> None:
+        super().__init__(f"{file}:{line}: {what}" if line else f"{file}: {what}")
+        self.file = file
+        self.line = line
+
+
+@define(frozen=True)
+class TraceRequest:
+    """One request.
+
+    `timestamp_ms` only orders requests, lengths are in tokens (0: not given), `hash_ids` in prefix
+    order.
+    """
+
+    timestamp_ms: float
+    input_length: int
+    output_length: int
+    hash_ids: tuple[int, ...]
+    block_tokens: int = BLOCK_TOKENS
+    """Tokens per hash; 0 if the trace does not determine it."""
+
+
+def read_trace(
+    path: str | Path, requests: int | None = None, block_tokens: int = 0
+) -> Iterator[TraceRequest]:
+    """Yield the first `requests` requests (None: all) in file order, with chained IDs: equal IDs
+    mean equal prefixes.
+
+    `block_tokens` 0 infers the block size. Raises `TraceError` if the file is unreadable or empty,
+    or a line is invalid.
+    """
+    file = str(path)
+    parsed = (
+        (number, parse_request(line, file, number))
+        for number, line in islice(_lines(file), requests)
+    )
+    sample = list(islice(parsed, SAMPLE_REQUESTS))
+    if not sample and requests != 0:
+        raise TraceError(file, 0, "is empty; a trace has one JSON object per line")
+    size = block_tokens or _infer_block_tokens(file, sample)
+    parents: dict[int, int] = {}
+    for number, request in chain(sample, parsed):
+        tokens, blocks = request.input_length, len(request.hash_ids)
+        if size and tokens and abs(tokens - blocks * size) >= size:
+            what = (
+                f"input_length {tokens} is {-(-tokens // size)} blocks of {size} tokens, but "
+                f"hash_ids has {blocks}"
+            )
+            raise TraceError(file, number, what)
+        yield evolve(request, hash_ids=_chained(request.hash_ids, parents), block_tokens=size)
+
+
+def in_time_order(requests: Iterable[TraceRequest]) -> list[TraceRequest]:
+    """Sort by timestamp. A request without one stays behind its predecessor in the file."""
+    timed = list[TraceRequest]()
+    for one in requests:
+        timed.append(
+            evolve(one, timestamp_ms=timed[-1].timestamp_ms)
+            if one.timestamp_ms == NO_TIME and timed
+            else one
+        )
+    return sorted(timed, key=lambda one: one.timestamp_ms)
+
+
+def _infer_block_tokens(file: str, sample: Sequence[tuple[int, TraceRequest]]) -> int:
+    """The block size that explains every request's number of hashes, or 0 if several are
+    plausible.
+    """
+    low, high = 1, INT_MAX
+    sized = [
+        (number, one.input_length, len(one.hash_ids)) for number, one in sample if one.input_length
+    ]
+    for number, tokens, blocks in sized:  # a partial last block may or may not have a hash
+        low = max(low, tokens // (blocks + 1) + 1)
+        high = min(high, (tokens - 1) // (blocks - 1)) if blocks > 1 else high
+        if low > high:
+            what = (
+                f"input_length {tokens} with {blocks} hash_ids fits no block size that also fits "
+                "the lines above"
+            )
+            raise TraceError(file, number, what)
+    if low == high:
+        return low
+    powers = [1 << shift for shift in range(63) if low <= 1 << shift <= high]
+    if len(powers) > 1:
+        powers = [
+            size
+            for size in powers
+            if all(-(-tokens // size) == blocks for _, tokens, blocks in sized)
+        ]
+    if sized and BLOCK_TOKENS in powers:
+        return BLOCK_TOKENS
+    return powers[0] if len(powers) == 1 else 0
+
+
+def _chained(ids: tuple[int, ...], parents: dict[int, int]) -> tuple[int, ...]:
+    """Keep each ID under the prefix where it first appeared, and derive a new one under any other
+    prefix.
+    """
+    found, parent = list[int](), -1
+    for one in ids:
+        parent = one if parents.setdefault(one, parent) == parent else _digest((parent, one))
+        found.append(parent)
+    return tuple(found)
+
+
+def _digest(value: object) -> int:
+    return int.from_bytes(blake2b(ascii(value).encode(), digest_size=8).digest()) >> 1
+
+
+def _open(file: str, stack: ExitStack) -> TextIOWrapper:
+    """Detect compression and encoding from the content, and reject other formats by name."""
+    stream = stack.enter_context(open(file, "rb"))  # noqa: SIM115
+    for magic, decompress in _DECOMPRESSORS.items():
+        if stream.peek().startswith(magic):
+            stream = stack.enter_context(BufferedReader(decompress(stream)))
+    head = stream.peek()
+    for magic, what in _UNSUPPORTED.items():
+        if head.startswith(magic):
+            raise TraceError(file, 0, what)
+    encoding = (
+        "utf-16" if head.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
+    )
+    text = head.decode(encoding, "ignore").lstrip()
+    if text.startswith("[") or (
+        not text.startswith("{") and set(text.partition("\n")[0]) & set(",;\t")
+    ):
+        what = "is not JSON Lines: write one JSON object per line (for a JSON array, `jq -c '.[]'`)"
+        raise TraceError(file, 0, what if "hash_ids" in text else _NO_HASHES)
+    return stack.enter_context(TextIOWrapper(stream, encoding, "surrogateescape"))
+
+
+def _lines(file: str) -> Iterator[tuple[int, bytes]]:
+    """Numbered non-blank lines in UTF-8. An overlong line is never read whole."""
+    number = 0
+    try:
+        with ExitStack() as stack:
+            stream = _open(file, stack)
+            for number in count(1):
+                line = stream.readline(LINE_BYTES_MAX + 1)
+                if not line:
+                    return
+                body = (
+                    line.removesuffix("\n")
+                    .removeprefix("\ufeff")
+                    .encode("utf-8", "surrogateescape")
+                )
+                if len(body) > LINE_BYTES_MAX:
+                    raise TraceError(
+                        file,
+                        number,
+                        f"the line is longer than {LINE_BYTES_MAX} bytes (LINE_BYTES_MAX)",
+                    )
+                if body.strip():
+                    yield number, body
+    except (OSError, EOFError, UnicodeError, lzma.LZMAError, zlib.error) as error:
+        raise TraceError(
+            file, number, f"cannot be read: {getattr(error, 'strerror', None) or error}"
+        ) from error
+
+
+def parse_request(line: bytes, file: str, number: int) -> TraceRequest:
+    """The request on line `number` of `file`; fields that the format does not have are passed over.
+    Raises `TraceError`.
+    """
+
+    def wrong(what: str) -> TraceError:
+        return TraceError(file, number, what)
+
+    try:
+        found = json.loads(line.decode("utf-8"))
+    except UnicodeDecodeError as error:
+        raise wrong(f"byte {error.start + 1} of the line is not UTF-8") from None
+    except json.JSONDecodeError as error:
+        raise wrong(f"not JSON at column {error.colno}: {error.msg}") from None
+    except RecursionError:
+        raise wrong("not a request: nested too deeply") from None
+    except ValueError as error:  # a number of thousands of digits
+        raise wrong(f"unsupported JSON: {str(error).splitlines()[0]}") from None
+    if not isinstance(found, dict):
+        raise wrong(f"expected a JSON object, got {_show(found)}")
+    ids = found.get("hash_ids")
+    if ids is None:
+        raise wrong(_NO_HASHES)
+    if not isinstance(ids, list):
+        raise wrong(f"hash_ids must be a list, got {_show(ids)}")
+    for place, one in enumerate(ids):
+        if type(one) not in (int, str):
+            raise wrong(f"hash_ids[{place}] must be an integer or a string, got {_show(one)}")
+    return TraceRequest(
+        _time(found.get("timestamp"), wrong),
+        _length(found, "input_length", wrong),
+        _length(found, "output_length", wrong),
+        tuple([one if _is_count(one) else _digest(one) for one in ids]),
+    )
+
+
+def _number(value: Any) -> Any:
+    """Undo what exporters do to numbers: null for 0, quotes, and 7.0 for 7."""
+    if isinstance(value, str):
+        with suppress(ValueError):
+            value = float(value)
+    if isinstance(value, float) and value.is_integer():
+        return int(value)
+    return 0 if value is None else value
+
+
+def _length(found: dict[str, Any], name: str, wrong: Callable[[str], TraceError]) -> int:
+    value: int = _number(found.get(name))
+    if not _is_count(value):
+        raise wrong(f"{name} must be a whole number from 0 to 2**63 - 1, got {_show(found[name])}")
+    return value
+
+
+def _time(given: object, wrong: Callable[[str], TraceError]) -> float:
+    if given is None:
+        return NO_TIME
+    value: float | str = _number(given)
+    if isinstance(value, str):
+        with suppress(ValueError):
+            moment = datetime.fromisoformat(value)
+            return moment.replace(tzinfo=moment.tzinfo or UTC).timestamp() * 1_000
+    elif type(value) in (int, float) and 0 <= value <= INT_MAX:
+        return value
+    raise wrong(
+        f"timestamp must be a number from 0 to 2**63 - 1 or an ISO 8601 time, got {_show(given)}"
+    )
+
+
+def _is_count(value: object) -> bool:
+    return type(value) is int and 0 <= value <= INT_MAX  # `True` is an int to isinstance
+
+
+def _show(value: object) -> str:
+    text = json.dumps(value, default=str) if not isinstance(value, int) else str(value)
+    return text if len(text) <= 40 else text[:37] + "..."
+
+
+def to_line(request: TraceRequest) -> str:
+    """The request as a line of a trace, with its end; what `read_trace` reads back as an equal
+    request.
+    """
+    return (
+        json.dumps(
+            {
+                "timestamp": None if request.timestamp_ms == NO_TIME else request.timestamp_ms,
+                "input_length": request.input_length,
+                "output_length": request.output_length,
+                "hash_ids": list(request.hash_ids),
+            }
+        )
+        + "\n"
+    )

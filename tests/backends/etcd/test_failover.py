@@ -1,0 +1,264 @@
+"""Two directories on a real etcd, with authentication on."""
+
+import json
+import os
+import re
+import subprocess
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+import yaml
+from click.testing import CliRunner
+
+from benchmarks.failover import BLOCK, Load, await_standby, command, counters, fail_over, key_of
+from pinfold import CallFailed, connect
+from pinfold.backends.base import StoreCopied, StoreFull
+from pinfold.backends.metadata.etcd import EtcdStore
+from pinfold.backends.metadata.lmdb import LmdbStore
+from pinfold.cli.common import Given
+from pinfold.cli.root import root
+from pinfold.core.directory.state import RECORD_TYPES
+from pinfold.metrics import METRICS
+from pinfold.processes import probe
+from pinfold.processes.cluster import ClusterOptions, LocalCluster
+from pinfold.settings import etcd
+from pinfold.settings.keys import make_key, read_key
+from pinfold.settings.sources import ConfigError, load
+from pinfold.testing import ChaosCluster
+from tests.support.etcd_server import NEEDS_ETCD, EtcdServer
+
+pytestmark = NEEDS_ETCD
+VALUES = {"node.dram": "64MiB", "node.ssd": "0", "etcd.lease": "2s"}
+
+
+def cli(cluster, *arguments):
+    done = command("--config", cluster.config_file, *arguments)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def admits(cluster, file):
+    try:
+        return bool(probe.node_status(cluster.member("n1").endpoint, 700, read_key(file).pair))
+    except probe.NoAnswer:
+        return False
+
+
+def test_a_directory_that_is_elected_while_isolated_resigns():
+    options = ClusterOptions(
+        ("n1",), values=VALUES | {"directory.node_lease": "6s"}, directories=2, etcd_members=1
+    )
+    with ChaosCluster(options) as cluster, Load(cluster) as workload:
+        await_standby(cluster)
+        leader = cluster.leader()
+        [standby] = set(cluster.directories) - {leader}
+        log = cluster.member(standby).log_file
+        with cluster.partition(standby, ["n1", "writer", "reader", "client"]):
+            cluster.pause(leader)
+            cluster.wait_until(lambda: "term started" in log.read_text())
+            cluster.resume(leader)
+            cluster.wait_until(lambda: "no node or client reaches" in log.read_text())
+            workload.next_put()
+            assert cluster.leader() == leader
+
+
+def test_an_isolated_directory_without_live_nodes_resigns():
+    values = VALUES | {"directory.node_lease": "600ms", "node.heartbeat": "100ms"}
+    with ChaosCluster(
+        ClusterOptions(("n1",), values=values, directories=2, etcd_members=1)
+    ) as cluster:
+        cluster.pause("n1")
+        cluster.wait_until(lambda: not cluster.status().nodes[0].alive)
+        await_standby(cluster)
+        leader = cluster.leader()
+        [standby] = set(cluster.directories) - {leader}
+        log = cluster.member(standby).log_file
+        terms = log.read_text().count("term started")
+        with cluster.partition(standby, ["n1", "client"]):
+            cluster.terminate(leader)
+            cluster.wait_until(lambda: log.read_text().count("term started") > terms)
+            cluster.resume("n1")
+            cluster.restart(leader)
+            cluster.wait_until(lambda: counters(cluster))
+            cluster.connect(timeout_ms=30_000).put_cache(key_of(1), [BLOCK])
+
+
+def test_service_and_state_survive_each_kind_of_failure():
+    options = ClusterOptions(
+        ("n1", "n2"), values=VALUES, keys=True, directories=2, etcd_members=1, start_ms=90_000
+    )
+    with ChaosCluster(options) as cluster:
+        cluster.connect().drain("n2")
+        cli(cluster, "limits", "batch", "--write", "1MiB/s")
+        early = make_key(cluster.keys_folder, "admin", "early")
+        with Load(cluster) as workload:
+            cluster.wait_until(lambda: admits(cluster, early))
+            fail_over(cluster, workload, "pause")
+            assert "write 1MiB/s" in cli(cluster, "limits")
+            # Revoked from another host: the directories' own file still lists the key.
+            cli(
+                cluster,
+                "keys",
+                "remove",
+                "--list",
+                cluster.data / "elsewhere",
+                "--",
+                read_key(early).pair.public,
+            )
+            cluster.wait_until(lambda: not admits(cluster, early))
+
+            await_standby(cluster)
+            # But not from etcd.
+            with cluster.partition(cluster.leader(), ["n1", "n2", "writer", "reader", "client"]):
+                workload.next_put()
+
+            log = cluster.member(cluster.leader()).log_file
+            before = log.read_text().count("standing by")
+            cluster.kill("etcd1")
+            cluster.wait_until(lambda: log.read_text().count("standing by") > before, 60_000)
+            cluster.heal()
+            workload.next_put()
+        assert {name: count for name, count in workload.audit().items() if count} == {}
+        assert [line.node for line in cluster.status().nodes if line.draining] == ["n2"]
+        assert not admits(cluster, early)
+        await_standby(cluster)
+        assert re.search(
+            r"leader +127.0.0.1:\d+\nstandby +127.0.0.1:\d+, lag .*\netcd +.*/2",
+            cli(cluster, "status"),
+        )
+        flat = dict(cluster.status().counters)
+        series = {
+            metric.name: [flat.get(key) for _, key in metric.series(flat)] for metric in METRICS
+        }
+        assert series["pinfold_leader"] == [1]
+        assert len(series["pinfold_standby_lag_seconds"]) == 1
+        assert 0 < min(series["pinfold_etcd_bytes"]) < max(series["pinfold_etcd_bytes"])
+
+
+def test_metadata_moves_both_ways_with_its_pins_and_is_restored_in_etcd(server, tmp_path):
+    def run(*arguments):
+        result = CliRunner().invoke(
+            root, ["--config", str(cluster.config_file), *map(str, arguments), *flag], obj=Given()
+        )
+        return str(result.exception or "")
+
+    def restart(*flags):
+        cluster.directory.arguments = (*cluster.directory.arguments[:3], *flags)
+        cluster.restart("directory")
+        cluster.wait_ready()
+
+    flag = ("--etcd", server.urls[0])
+    with (
+        LocalCluster(ClusterOptions(("n1",), values=VALUES)) as cluster,
+        connect(cluster.endpoint, timeout_ms=60_000) as cache,
+    ):
+        cache.put_cache(key_of(1), [BLOCK], keep_pin=True)
+        cluster.terminate("directory")
+        assert run("move-metadata", "--to=etcd") == ""
+        assert "already holds" in run("move-metadata", "--to=etcd")
+        with pytest.raises(StoreCopied):
+            LmdbStore(cluster.store_folder, RECORD_TYPES)
+        restart(*flag)
+        assert run("backup", tmp_path / "backup") == ""
+        assert "stop the leader" in run("restore", tmp_path / "backup")
+        cache.put_cache(key_of(2), [BLOCK], keep_pin=True)
+        assert cluster.terminate("directory") == 0
+        assert run("move-metadata", "--to=lmdb") == ""
+        with pytest.raises(StoreCopied):
+            EtcdStore(server.client("/pinfold/0"), RECORD_TYPES)
+        restart()
+        assert [len(cache.describe(key_of(n)).holds) for n in (1, 2)] == [1, 1]
+        cluster.terminate("directory")
+        assert run("restore", tmp_path / "backup") == run("restore") == ""
+        restart(*flag)
+        with connect(cluster.endpoint, timeout_ms=60_000) as fresh:
+            assert [bytes(fresh.get_cache(key_of(n)).data[0]) for n in (1, 2)] == [BLOCK, BLOCK]
+
+
+def test_up_starts_a_local_etcd_survives_a_killed_leader_and_leaves_nothing_behind(tmp_path):
+    up = [
+        sys.executable,
+        "-m",
+        "pinfold",
+        "--json",
+        "up",
+        "--nodes=n1",
+        "--directories=2",
+        "--etcd=local",
+        f"--data={tmp_path}",
+    ]
+    missing = subprocess.run(
+        up, env=os.environ | {"PATH": ""}, capture_output=True, text=True, check=False
+    )
+    assert (missing.returncode, "apt install etcd-server" in missing.stdout + missing.stderr) == (
+        2,
+        True,
+    )
+    with subprocess.Popen([*up, "--dram=8MiB"], stdout=subprocess.PIPE) as process:
+        try:
+            ready = json.loads(process.stdout.readline())
+            with connect(ready["endpoint"], timeout_ms=60_000) as cache:
+                cache.put_cache(key_of(1), [BLOCK], keep_pin=True)
+                os.kill(ready["directory"]["pid"], 9)
+                cache.put_cache(key_of(2), [BLOCK])
+                assert cache.describe(key_of(1)).holds
+        finally:
+            process.kill()
+    assert list(ready["directories"]) == ["directory", "directory2"]
+    (url,) = load(file=ready["config"]).settings.etcd.endpoints
+    ChaosCluster().wait_until(lambda: probe.why_unreached(url.replace("http", "tcp")))
+
+
+@pytest.mark.parametrize(
+    ("values", "message"),
+    [
+        ({"etcd.endpoints": "local"}, "only `pinfold up`"),
+        ({"etcd.endpoints": "tcp://127.0.0.1:1"}, "must be URLs"),
+        ({"etcd.ca_file": "ca.pem"}, "use https"),
+        ({"etcd.user": "app"}, "must be set together"),
+        ({"etcd.prefix": ""}, "etcd.prefix must be"),
+        ({"directory.store": "memory"}, "cannot be combined"),
+    ],
+)
+def test_contradictory_settings_are_refused_before_connecting(server, values, message):
+    with pytest.raises(ConfigError, match=message):
+        etcd.connect(load({"etcd.endpoints": server.urls[0]} | values).settings)
+
+
+def test_the_deployment_files_and_generated_keys_configure_a_standby(server, tmp_path):
+    folder = Path(__file__).parents[2] / "deploy" / "ha"
+    endpoints = "--endpoints=tcp://dir1:7400,tcp://dir2:7400"
+    CliRunner().invoke(
+        root, ["keys", "cluster", str(tmp_path), endpoints, f"--etcd={server.urls[0]}"], obj=Given()
+    )
+    for settings in (load(file=each / "pinfold.toml").settings for each in (folder, tmp_path)):
+        assert settings.etcd.endpoints
+        assert tuple(zip(settings.client.endpoints)) == (
+            settings.node.directories,
+            settings.node.standbys,
+        )
+    service, directories, _ = yaml.safe_load_all((folder / "directories.yml").read_text())
+    assert (service["spec"]["clusterIP"], directories["spec"]["replicas"]) == ("None", 2)
+
+
+@pytest.mark.nightly
+def test_at_the_quota_queries_continue_and_writes_resume_after_the_runbook(tmp_path):
+    with EtcdServer(tmp_path, quota=2**21) as own:
+        values = VALUES | {"etcd.endpoints": own.urls[0], "etcd.quota": "2MiB"}
+        with ChaosCluster(ClusterOptions(("n1",), values=values)) as cluster:
+            cache, filler = cluster.connect(timeout_ms=60_000), own.client()
+            cache.put_cache(key_of(1), [BLOCK], keep_pin=True)
+            with suppress(StoreFull):
+                while filler.txn([], [filler.put(b"filler", bytes(100_000))]):
+                    pass
+            with pytest.raises(CallFailed, match="etcd has reached its quota"):
+                cache.put_cache(key_of(2), [BLOCK])
+            cluster.wait_until(lambda: "near its quota" in cli(cluster, "status"))
+            own.ctl("compact", "--physical", str(filler.view(b"none").revision))
+            own.ctl("defrag")
+            own.ctl("alarm", "disarm")
+            cluster.wait_until(lambda: not cluster.status().trouble)
+            cache.put_cache(key_of(2), [BLOCK])
+            assert cache.describe(key_of(1)).holds

@@ -1,0 +1,357 @@
+"""The etcd store against a real server: the conformance suite, and the failures that only a remote
+store has.
+"""
+
+import gc
+import os
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import time
+from contextlib import closing, suppress
+from pathlib import Path
+
+import pytest
+
+from pinfold.backends import base
+from pinfold.backends.metadata import etcd_client, etcd_journal
+from pinfold.backends.metadata.ceiling import CeilingStore
+from pinfold.backends.metadata.etcd import EtcdStore, replace
+from pinfold.backends.metadata.memory import Fault
+from pinfold.backends.metadata.records import RecordCodec
+from pinfold.core.directory.state import RECORD_TYPES, Meta
+from pinfold.core.driver import Outcome
+from pinfold.core.effects import META
+from pinfold.testing import StoreConformance
+from pinfold.testing.records import KIT_SCHEMA, Small
+from tests.support.etcd_server import NEEDS_ETCD, EtcdServer
+
+pytestmark = NEEDS_ETCD
+
+WRITER = """
+import itertools, sys
+from pinfold.backends.metadata import etcd, etcd_journal
+from pinfold.testing.records import KIT_SCHEMA, Small
+etcd_journal.PART_BYTES = etcd.FOLD_BYTES = 2_000
+store = etcd.EtcdStore(etcd.Etcd(sys.argv[1:], "killed", patience_s=60), KIT_SCHEMA)
+store.fence(store.term + 1)
+for number in itertools.count(1):
+    assert store.commit([("small", key, Small(number)) for key in range(300)]).name == "DONE"
+    print(number, flush=True)
+"""
+
+
+def intercept(etcd, action):
+    """Replace the next transaction with `action(send)`."""
+    real = etcd.attempt
+
+    def attempt(method, *arguments, **fields):
+        if method != "Txn":
+            return real(method, *arguments, **fields)
+        del etcd.attempt
+        return action(lambda: real(method, 60, **fields))
+
+    etcd.attempt = attempt
+
+
+def lose_response(etcd, before, *, retried=True):
+    def action(send):
+        before(send)
+        etcd.unanswered += 1
+        etcd.patience_s = 60
+        raise base.StoreUnreachable("timed out")
+
+    etcd.patience_s = 60 if retried else 0
+    intercept(etcd, action)
+
+
+def claimed(etcd, **options):
+    store = EtcdStore(etcd, KIT_SCHEMA, **options)
+    store.fence(store.term + 1)
+    return store
+
+
+def put(store, key, value, data=b""):
+    return store.commit([("small", key, Small(value, "", data))])
+
+
+def fold(store):
+    if store._folder is not None:
+        store._folder.join()
+    etcd_journal.fold(store.etcd, store._term_revision)
+
+
+class TestEtcdStore(StoreConformance):
+    @pytest.fixture(autouse=True)
+    def _place(self, server, tmp_path):
+        self.server, self.folder = server, tmp_path
+
+    def make_store(self, schema):
+        return EtcdStore(self.server.client(), schema)
+
+    def reopen(self, store):
+        store.close()
+        return EtcdStore(store.etcd, KIT_SCHEMA)
+
+    def crash(self, store):
+        self.server.kill()
+        self.server.start()
+        return self.reopen(store)
+
+    def put(self, store, *writes):
+        super().put(store, *writes)
+        if store._folder is not None:
+            store._folder.join()  # or its memory would count as that of the next scan
+
+    def usurp(self, store, term):
+        with EtcdStore(store.etcd, KIT_SCHEMA) as other:
+            other.fence(term)
+
+    def inject(self, store, fault):
+        def refuse(send):
+            raise base.StoreFull("quota")
+
+        if fault is Fault.REFUSED:
+            intercept(store.etcd, refuse)
+        else:
+            lose_response(
+                store.etcd, lambda send: fault is Fault.UNKNOWN_DONE and send(), retried=False
+            )
+
+    def test_a_commit_is_not_done_without_a_sync(self):
+        """etcd's equivalent of a sync is a quorum.
+
+        One frozen member is bypassed; two leave the outcome unknown.
+        """
+        with EtcdServer(self.folder, members=3) as three, claimed(three.client()) as store:
+            three.processes[store.etcd._member].send_signal(signal.SIGSTOP)
+            assert put(store, 1, 1) is Outcome.DONE
+            three.processes[store.etcd._member].send_signal(signal.SIGSTOP)
+            store.etcd.patience_s = 1.1
+            assert put(store, 2, 2) is Outcome.UNKNOWN
+
+    def test_a_killed_writer_leaves_whole_commits(self):
+        """In a new process, because gRPC does not survive a fork.
+
+        Each commit has several parts, and folding never rests.
+        """
+        for kill in range(3):
+            with subprocess.Popen(
+                [sys.executable, "-c", WRITER, *self.server.urls], stdout=subprocess.PIPE
+            ) as writer:
+                done = [writer.stdout.readline() for _ in range(3)]
+                time.sleep(0.003 * kill)
+                writer.kill()
+                done += writer.stdout.readlines()
+            with claimed(self.server.client("killed")) as store:
+                (found,) = {record.value for _, _, record in store.scan()}
+            assert found >= int(done[-1])
+
+
+@pytest.mark.parametrize("applied", [False, True])
+def test_a_timed_out_commit_is_applied_once_even_if_the_request_arrives_late(server, applied):
+    late = []
+    with claimed(server.client()) as store:
+        lose_response(store.etcd, lambda send: (late.append(send), applied and send()))
+        assert put(store, 1, 1) is put(store, 1, 2) is Outcome.DONE
+        assert not late[0]().succeeded
+        assert store.load()["small"] == {1: Small(2)}
+
+
+def test_a_timed_out_commit_that_a_successor_overtook_is_unknown(server):
+    with claimed(server.client()) as store:
+        lose_response(store.etcd, lambda send: (send(), put(claimed(store.etcd), 2, 2)))
+        assert put(store, 1, 1) is Outcome.UNKNOWN
+
+
+def test_delayed_folding_requests_change_nothing(server, monkeypatch):
+    with claimed(server.client()) as store:
+        put(store, 1, 1)
+        sent, real = [], store.etcd.txn
+        monkeypatch.setattr(
+            store.etcd, "txn", lambda *request: sent.append(request) or real(*request)
+        )
+        fold(store)
+        monkeypatch.undo()
+        put(store, 1, 2)
+        fold(store)
+        assert [real(*request) for request in sent] == [0, 0, 0]
+        assert store.load()["small"] == {1: Small(2)}
+
+
+def test_records_above_the_request_limit_are_folded_and_removed(server):
+    with claimed(server.client()) as store:
+        for size in (3_000_000, 900_000, 10):
+            data = os.urandom(size)
+            put(store, 1, 1, data)
+            fold(store)
+            assert store.load()["small"] == {1: Small(1, "", data)}
+        assert store.etcd.view(b"x/") == store.etcd.view(b"j/") == {}
+
+
+def test_a_large_range_is_read_whole_in_slices(server, monkeypatch):
+    monkeypatch.setattr(etcd_client, "SPLIT_KEYS", 200)
+    keys = sorted({b"", b"\xff", b"\xff\xff", *[os.urandom(2) for _ in range(500)]})
+    monkeypatch.setattr(etcd_client, "PAGE_KEYS", 10)
+    with claimed(server.client()) as store:
+        store.commit([("small", key, Small(1)) for key in keys])
+        fold(store)
+        assert [key for _, key, _ in store.scan()] == keys
+
+
+@pytest.mark.parametrize("compacted", [False, True])
+def test_a_standby_catches_up_across_folds_and_reloads_only_after_compaction(server, compacted):
+    with claimed(server.client()) as leader, EtcdStore(leader.etcd, KIT_SCHEMA) as standby:
+        put(leader, 0, 0)
+        standby.follow()
+        replica = standby._replica
+        for number in (1, 2, 3):
+            leader.commit([("small", number - 1, None), ("small", number, Small(number))])
+            fold(leader)
+        put(leader, 4, 4)
+        if compacted:
+            leader.etcd.call("Compact", 60, revision=leader.etcd.view(b"c/").revision)
+        standby.fence(2)
+        loaded = standby.load()
+        assert loaded["small"] == {3: Small(3), 4: Small(4)}
+        assert (loaded is replica) is not compacted
+
+
+def test_history_is_compacted_by_time(tmp_path):
+    with EtcdServer(tmp_path) as own, claimed(own.client(), history_s=0.5) as store:
+        begun = time.monotonic()
+        revision = store.etcd.view(b"c/").revision
+        put(store, 1, 1)
+        with suppress(base.ScanInterrupted):
+            while store.etcd.view(b"c/", revision=revision):
+                assert time.monotonic() < begun + 30, "never compacted"
+                time.sleep(0.05)
+        assert time.monotonic() - begun >= 0.5
+
+
+def test_a_member_that_never_responds_is_bypassed(server):
+    with socket.create_server(("127.0.0.1", 0)) as hung:
+        urls = [f"http://127.0.0.1:{hung.getsockname()[1]}", *server.urls]
+        with closing(etcd_client.Etcd(urls, "hung")) as etcd:
+            with pytest.raises(base.StoreUnreachable):
+                etcd.view(b"c/", once_s=0.1)
+            assert etcd.view(b"c/", once_s=5).revision
+
+
+def test_a_corrupt_journal_is_refused(server):
+    with claimed(server.client()) as store:
+        put(store, 1, 1)
+        ((key, found),) = store.etcd.view(b"j/").items()
+        store.etcd.txn([], [store.etcd.put(key, found.value[:-1])])
+        with pytest.raises(base.StoreDamaged, match="commit 1"):
+            store.load()
+
+
+def test_at_the_quota_commits_fail_clearly_and_reads_continue(tmp_path):
+    with EtcdServer(tmp_path, quota=600_000) as own, claimed(own.client()) as store:
+        done = next(n for n in range(1_000) if put(store, n, n, bytes(100_000)) is not Outcome.DONE)
+        assert isinstance(store.failure, base.StoreFull)
+        assert "etcdctl alarm disarm" in str(store.failure)
+        assert list(store.load()["small"]) == list(range(done))
+        gc.collect()
+        # As in a directory, where a cycle through a traceback would keep a whole term's state.
+        gc.disable()
+        try:
+            with suppress(base.StoreFull):
+                store.fence(2)
+            assert gc.collect() == 0
+        finally:
+            gc.enable()
+
+
+def test_a_restored_etcd_snapshot_is_refused(tmp_path):
+    with EtcdServer(tmp_path) as own, claimed(own.client("p")) as store:
+        own.ctl("snapshot", "save", tmp_path / "snapshot")
+        put(store, 1, 1)
+        store.load()
+        own.kill()
+        shutil.rmtree(tmp_path / "etcd1")
+        flags = [
+            flag
+            for flag in own.commands[0]
+            if flag.startswith(("--name", "--data-dir", "--initial"))
+        ]
+        own.ctl(
+            "snapshot", "restore", tmp_path / "snapshot", "--initial-cluster-token=restored", *flags
+        )
+        own.start()
+        with pytest.raises(base.StoreCopied, match="rolled back"):
+            store.load()
+        with pytest.raises(base.StoreCopied, match="pinfold restore"):
+            EtcdStore(own.client("p"), KIT_SCHEMA)
+
+
+def test_an_interrupted_copy_is_never_served(server, monkeypatch):
+    with claimed(server.client()) as source, claimed(server.client()) as target:
+        monkeypatch.setattr(source, "scan", lambda: 1 / 0)
+        with pytest.raises(ZeroDivisionError):
+            replace(target.etcd, source, RecordCodec(KIT_SCHEMA))
+        with pytest.raises(base.StoreDamaged, match="incomplete"):
+            EtcdStore(target.etcd, KIT_SCHEMA)
+        with pytest.raises(base.StoreFenced):
+            put(target, 1, 1)
+
+
+def test_an_unknown_ceiling_ends_the_term_on_a_shared_store(server):
+    etcd = server.client()
+    with CeilingStore(EtcdStore(etcd, RECORD_TYPES), tell=str, ahead=100) as store:
+        store.fence(1)
+        store.commit([(META, META, Meta("s", 0, 1, 1, 0, 1))])
+        lose_response(etcd, str, retried=False)
+        assert store.commit([(META, META, Meta("s", 0, 1, 1, 60, 1))]) is Outcome.DONE
+        store._writing.outcome.result()
+        with pytest.raises(base.StoreUncertain):
+            _ = store.term
+
+
+def test_mutual_tls_and_passwords(tmp_path):
+    cert, key, password = (str(tmp_path / name) for name in ("cert", "key", "password"))
+    request = (
+        "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=root -addext "
+        "subjectAltName=IP:127.0.0.1"
+    )
+    subprocess.run(
+        ["openssl", *request.split(), "-out", cert, "-keyout", key], check=True, capture_output=True
+    )
+    own = EtcdServer(tmp_path)
+    own.urls, own.options = (
+        [own.urls[0].replace("http", "https")],
+        {"ca_file": cert, "cert_file": cert, "key_file": key},
+    )
+    own.commands[0] = [
+        flag.replace("client-urls=http", "client-urls=https") for flag in own.commands[0]
+    ]
+    own.commands[0] += [
+        f"--cert-file={cert}",
+        f"--key-file={key}",
+        f"--trusted-ca-file={cert}",
+        "--client-cert-auth",
+    ]
+    own.commands[0] += ["--bcrypt-cost=4"]
+    with own:
+        for command in (
+            "user add root:r",
+            "user add app:secret",
+            "role add app",
+            "role grant-permission app --prefix readwrite /pinfold/",
+            "user grant-role app app",
+            "auth enable",
+        ):
+            own.ctl(f"--cacert={cert}", f"--cert={cert}", f"--key={key}", *command.split())
+        Path(password).write_text("secret\n")
+        with claimed(own.client("/pinfold/0", user="app", password_file=password)) as store:
+            store.etcd._token = "expired.1"
+            assert put(store, 1, 1) is Outcome.DONE
+        with pytest.raises(base.StoreDenied, match="permission denied"):
+            claimed(own.client("/other", user="app", password_file=password))
+        with pytest.raises(base.StoreDenied, match="authentication failed"):
+            claimed(own.client(user="root", password_file=password))
+        with pytest.raises(base.StoreUnreachable):
+            claimed(own.client(cert_file="", key_file="", patience_s=0))

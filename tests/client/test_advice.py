@@ -1,0 +1,212 @@
+"""Where a request should run, and the router that asks."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from http.client import HTTPConnection
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from importlib.util import module_from_spec, spec_from_file_location
+from pathlib import Path
+from threading import Thread
+from typing import Any
+
+import pytest
+
+import pinfold
+from pinfold.client.advice import POLICIES, Costs, Worker, advise
+from pinfold.core.ids import GroupId, Key, Tier
+from tests.support.processes import small
+
+CHAIN = [GroupId(bytes([number]) * 16) for number in range(4)]
+COSTS = Costs(compute=10, near=1, far=2, disk=5)
+
+
+def best(
+    workers: list[Worker],
+    stored: dict[GroupId, tuple[str, Tier]],
+    policy: str = "cost",
+    number: int = 0,
+) -> str:
+    return advise(CHAIN, workers, stored, policy=policy, costs=COSTS, number=number)[0].worker
+
+
+def test_a_request_goes_where_waiting_bringing_and_computing_take_least() -> None:
+    a, b = Worker("a", "n1", has=CHAIN[:2]), Worker("b", "n2")
+    stored = dict.fromkeys(CHAIN[:3], ("n2", Tier.DRAM))
+    one, other = advise(CHAIN, [a, b], stored, costs=COSTS)
+    assert (one.worker, one.move_ms, one.compute_ms, one.computed) == ("a", 2, 10, 1)
+    assert (other.worker, other.move_ms, other.compute_ms, other.total_ms) == ("b", 3, 10, 13)
+    assert best([Worker("a", "n1", has=CHAIN[:2], waiting_ms=5), b], stored) == "b"
+    assert best([Worker("a", "n1", has=CHAIN[:2], waiting_ms=5), b], stored, "locality") == "a"
+    assert best([Worker("a", "n1", has=CHAIN, waiting_ms=5), b], stored, "least_loaded") == "b"
+    on_disk = dict.fromkeys(CHAIN, ("n2", Tier.SSD))
+    assert advise(CHAIN, [b], on_disk, costs=COSTS)[0].move_ms == 20
+
+
+def test_what_follows_a_gap_has_to_be_computed() -> None:
+    (found,) = advise(
+        CHAIN, [Worker("a", has=[CHAIN[0], CHAIN[2]])], {CHAIN[3]: ("n1", Tier.DRAM)}, costs=COSTS
+    )
+    assert (found.computed, found.move_ms) == (3, 0)
+
+
+@pytest.mark.parametrize("policy", POLICIES)
+def test_equals_have_their_turns_under_each_policy(policy: str) -> None:
+    workers = [Worker(name) for name in "abc"]
+    assert {best(workers, {}, policy, number) for number in range(9)} == set("abc")
+    assert {one.worker for one in advise(CHAIN, workers, {}, policy=policy, number=4)} == set("abc")
+
+
+def test_two_choices_take_the_less_busy_of_two() -> None:
+    workers = [Worker(str(busy), waiting_ms=busy) for busy in range(8)]
+    chosen = [int(best(workers, {}, "power_of_two", number)) for number in range(200)]
+    assert set(chosen) == set(range(7)), "never the busiest, but not always the least busy"
+
+
+def test_an_unknown_policy_is_named() -> None:
+    with pytest.raises(ValueError, match="unknown policy 'fastest': choose one of cost, locality"):
+        advise(CHAIN, [], {}, policy="fastest")
+
+
+@pytest.mark.processes
+def test_a_connection_knows_where_groups_are() -> None:
+    keys = [Key("t", "m", "r", pinfold.Layout(), str(number), 1) for number in range(3)]
+    with small("n1", "n2") as cluster, pinfold.connect(cluster.endpoint) as cache:
+        for key in keys[:2]:
+            cache.put_cache(key, [b"x"], node="n2")
+        one, other = cache.advise(keys, [Worker("a", "n1"), Worker("b", "n2")], costs=COSTS)
+        assert (one.worker, one.total_ms, other.worker, other.total_ms) == ("b", 12, "a", 14)
+
+
+# ---- the example
+
+
+class Engine(BaseHTTPRequestHandler):
+    """Answers with its port, and remembers how much of each prompt it had seen before."""
+
+    def do_POST(self) -> None:
+        prompt = json.loads(self.rfile.read(int(self.headers["Content-Length"])))["prompt"]
+        seen: set[str] = self.server.seen  # type: ignore[attr-defined]
+        known = next((end for end in range(len(prompt), 0, -256) if prompt[:end] in seen), 0)
+        self.server.cached += known  # type: ignore[attr-defined]
+        seen.update(prompt[:end] for end in range(256, len(prompt) + 1, 256))
+        self.send_response(200)
+        self.end_headers()
+        self.wfile.write(b"data: [DONE]")
+
+    def log_message(self, *_: Any) -> None:
+        pass
+
+
+@contextmanager
+def serving(server: ThreadingHTTPServer) -> Iterator[str]:
+    thread = Thread(target=server.serve_forever, args=(0.02,))
+    thread.start()
+    try:
+        yield f"http://127.0.0.1:{server.server_port}"
+    finally:
+        server.shutdown()
+        server.server_close()
+        thread.join()
+
+
+def engine() -> ThreadingHTTPServer:
+    server = ThreadingHTTPServer(("127.0.0.1", 0), Engine)
+    server.seen, server.cached = set(), 0  # type: ignore[attr-defined]
+    return server
+
+
+def router() -> Any:
+    spec = spec_from_file_location(
+        "router_example", Path(__file__).parents[2] / "examples" / "router.py"
+    )
+    assert spec is not None
+    assert spec.loader is not None
+    module = sys.modules[spec.name] = module_from_spec(spec)
+    spec.loader.exec_module(module)
+    return module
+
+
+def ask(url: str, prompt: str) -> bytes:
+    with closing(HTTPConnection(url.removeprefix("http://"), timeout=20)) as connection:
+        connection.request("POST", "/v1/completions", json.dumps({"prompt": prompt}))
+        answer = connection.getresponse()
+        assert answer.status == 200
+        return answer.read()
+
+
+def characters_from_caches(policy: str) -> int:
+    """Of 8 conversations with 6 turns each, before two engines."""
+    one, other = engine(), engine()
+    with (
+        serving(one) as first,
+        serving(other) as second,
+        serving(router().serve([first, second], policy=policy)) as url,
+    ):
+        for turn in range(1, 7):
+            for talk in range(7):
+                assert ask(url, f"{talk}" * 512 * turn) == b"data: [DONE]"
+    return int(one.cached + other.cached)  # type: ignore[attr-defined]
+
+
+def test_the_router_sends_a_conversation_back_to_its_engine() -> None:
+    assert characters_from_caches("cost") > 1.2 * characters_from_caches("round_robin")
+
+
+def test_no_request_fails_when_an_engine_is_gone() -> None:
+    one, other = engine(), engine()
+    with serving(other) as second:
+        with serving(one) as first:
+            front = serving(router().serve([first, second]))
+            url = front.__enter__()
+            assert [ask(url, "a" * 600), ask(url, "b" * 600)] == [b"data: [DONE]"] * 2
+        assert [ask(url, text * 600) for text in "abab"] == [b"data: [DONE]"] * 4
+        front.__exit__(None, None, None)
+
+
+@pytest.mark.parametrize(
+    "policy", ["cost", "locality", "least_loaded", "power_of_two", "round_robin"]
+)
+def test_gpu_memory_decides_between_running_moving_a_smaller_batch_and_refusing(
+    policy: str,
+) -> None:
+    chain, costs = [GroupId(b"1"), GroupId(b"2")], Costs(group_tokens=10, token_bytes=1)
+    workers = [
+        Worker("warm", has=chain, free_hbm_bytes=10, hbm_bytes=100),
+        Worker("roomy", waiting_ms=5, free_hbm_bytes=50, hbm_bytes=60),
+    ]
+    found = [
+        advise(chain, workers, {}, policy=policy, costs=costs, decode_tokens=n, current="warm")[0]
+        for n in (10, 11, 41, 81)
+    ]
+    assert [(one.worker, one.action) for one in found[:3]] == [
+        ("warm", "run"),
+        ("roomy", "move"),
+        ("warm", "smaller_batch"),
+    ]
+    assert (found[2].short_bytes, found[3].action) == (31, "refuse")
+
+
+def test_a_long_decode_outweighs_a_cached_prompt() -> None:
+    chain = [GroupId(b"1")]
+    workers = [Worker("warm", has=chain, token_ms=11), Worker("fast", token_ms=10)]
+    assert [advise(chain, workers, {}, decode_tokens=n)[0].worker for n in (10, 100)] == [
+        "warm",
+        "fast",
+    ]
+
+
+def test_the_current_worker_is_given_by_name() -> None:
+    worker: Any = Worker("w")
+    with pytest.raises(TypeError, match="worker's name"):
+        advise([], [worker], {}, current=worker)
+
+
+@pytest.mark.parametrize("field", ["token_ms", "free_hbm_bytes", "hbm_bytes"])
+@pytest.mark.parametrize("value", ["8GiB", -1, float("nan")])
+def test_a_worker_refuses_invalid_numbers(field, value):
+    with pytest.raises(ValueError, match=field):
+        Worker("w", **{field: value})

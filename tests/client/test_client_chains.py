@@ -1,0 +1,82 @@
+"""The chain calls, as an engine makes them."""
+
+import asyncio
+
+import pytest
+
+import pinfold
+from pinfold.core.ids import group_id
+from pinfold.engines.chunks import Chunks
+from pinfold.processes.cluster import ClusterOptions, LocalCluster
+
+SIZE = 256 << 10
+DATA = [[bytes([at]) * SIZE] for at in range(6)]
+
+
+def chain(name, length=6):
+    return [pinfold.Key("t", "m", "r", pinfold.Layout(), f"{name}/{at}", 1) for at in range(length)]
+
+
+@pytest.fixture(scope="module")
+def endpoint():
+    with LocalCluster(
+        ClusterOptions(stores=(), values={"node.dram": "16MiB", "node.ssd": "0"})
+    ) as cluster:
+        yield cluster.endpoint
+
+
+def test_a_local_cache_finds_and_loads_up_to_the_first_gap():
+    keys = chain("local")
+    with pinfold.LocalCache(dram="8MiB") as cache:
+        assert cache.find_prefix(keys) == cache.find_prefix([]) == 0
+        cache.store_chain(keys, DATA[:2])
+        cache.store_chain(keys, DATA[3:], start=3)
+        assert cache.find_prefix(chain("local", 5_000), request="r") == 2
+        assert [bytes(got.data[0]) for got in cache.load_prefix(keys)] == [DATA[0][0], DATA[1][0]]
+        assert cache.status().holds == 5
+        cache.release_request("r")
+        assert cache.status().holds == 0
+        with pytest.raises(ValueError, match="6 chunks from position 1 do not fit"):
+            cache.store_chain(keys, DATA, start=1)
+
+
+@pytest.mark.processes
+def test_asyncio_stores_and_loads_a_chain(endpoint):
+    keys, buffers = chain("asyncio"), [bytearray(SIZE) for _ in DATA]
+
+    async def main():
+        async with pinfold.connect_async(endpoint) as cache:
+            await cache.store_chain(keys, DATA, priority=2)
+            spec = (await cache.describe(keys[1])).spec
+            return (
+                await cache.find_prefix(keys),
+                len(await cache.load_prefix(keys, buffers)),
+                spec.parent,
+                spec.priority,
+            )
+
+    assert asyncio.run(main()) == (6, 6, group_id(keys[0]), 2)
+    assert buffers == [blocks[0] for blocks in DATA]
+
+
+@pytest.mark.processes
+def test_a_plain_batch_stays_on_one_node(endpoint):
+    keys = chain("batch")
+    with pinfold.connect(endpoint) as cache:
+        cache.put_many(zip(keys, DATA, strict=True))
+        assert len({route.node for route in cache.locate_many(keys)}) == 1
+
+
+@pytest.mark.processes
+def test_chunks_are_linked_in_the_order_of_the_lookup(endpoint):
+    keys, engine = chain("engine"), Chunks(endpoint)
+    try:
+        engine.find(keys, 0)
+        assert all(engine.store([pair]) == [True] for pair in zip(keys, DATA, strict=True))
+    finally:
+        engine.close()
+    with pinfold.connect(endpoint) as cache:
+        assert [cache.describe(key).spec.parent for key in keys] == [
+            None,
+            *map(group_id, keys[:-1]),
+        ]

@@ -1,0 +1,269 @@
+"""The client library against a real local cluster: processes, sockets, bytes."""
+
+import asyncio
+import os
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+pytest.importorskip("zmq")
+pytest.importorskip("lmdb")
+
+from pinfold.client import Connection, connect
+from pinfold.client.aio import connect_async
+from pinfold.client.loop import CallFailed, ConnectionEnded
+from pinfold.core.client.calls import GotGroup
+from pinfold.core.ids import Key, Layout, group_id
+from pinfold.processes.cluster import ClusterOptions, LocalCluster
+from tests.support.processes import until
+
+pytestmark = pytest.mark.processes
+
+LAYOUT = Layout()
+ROOT = Path(__file__).resolve().parents[2]
+
+
+def key_of(name: str, blocks: int = 3) -> Key:
+    return Key("tenant", "model", "1", LAYOUT, name, blocks)
+
+
+def blocks_of(name: str, blocks: int = 3) -> list[bytes]:
+    return [f"{name}/{index}".encode().ljust(4096, b".") for index in range(blocks)]
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[LocalCluster]:
+    with LocalCluster(
+        ClusterOptions(nodes=("n1", "n2"), values={"node.group": "128KiB"})
+    ) as started:
+        yield started
+
+
+@pytest.fixture
+def cache(cluster: LocalCluster) -> Iterator[Connection]:
+    # After a directory restart, `node=` is ignored until that node has sent its inventory.
+    cluster.wait_ready()
+    with connect(cluster.endpoint, timeout_ms=20_000) as connection:
+        yield connection
+
+
+def test_put_get_pin_move_evict(cache: Connection) -> None:
+    key, blocks = key_of("story"), blocks_of("story")
+    put = cache.put_cache(key, blocks, node="n1")
+    assert put.created
+    got = cache.get_cache(key)
+    assert [bytes(block) for block in got.data] == blocks
+    assert got.route.node == "n1"
+    pinned = cache.pin_cache(key)
+    with pytest.raises(CallFailed, match="Pinned"):
+        cache.move_cache(key, "n2")
+    assert [hold.hold for hold in cache.describe(key).holds] == [pinned.hold]
+    cache.unpin_cache(pinned.hold)
+    moved = cache.move_cache(key, "n2")
+    assert cache.await_settled(key, moved.move).outcome == "settled"
+    got = cache.get_cache(key)
+    assert (got.route.node, [bytes(block) for block in got.data]) == ("n2", blocks)
+    cache.evict_cache(key)
+    assert cache.await_gone(key).outcome == "gone"
+    with pytest.raises(CallFailed) as caught:
+        cache.get_cache(key)
+    assert caught.value.exit_code == 6
+
+
+def test_status_list_explain_and_a_nodes_own_word(cache: Connection) -> None:
+    key = key_of("look")
+    cache.put_cache(key, blocks_of("look"), request="r1", keep_pin=True)
+    status = cache.status()
+    assert [node.node for node in status.nodes if not node.store] == ["n1", "n2"]
+    assert cache.stat(status.nodes[0].address).node == status.nodes[0].node
+    with pytest.raises(TypeError, match="for a group, use `describe`"):
+        cache.stat(b"a group")  # type: ignore[arg-type]
+    assert group_id(key) in [line.group for line in cache.list_groups(tenant="tenant").groups]
+    assert cache.release_request("r1").released == 1
+
+
+def test_the_directory_is_killed_and_comes_back_and_callers_only_wait(
+    cluster: LocalCluster, cache: Connection
+) -> None:
+    key, blocks = key_of("restart"), blocks_of("restart")
+    kept = cache.put_cache(key, blocks, keep_pin=True).hold
+    assert kept is not None
+    cluster.kill("directory")
+    restarter = threading.Thread(target=lambda: cluster.restart("directory"))
+    restarter.start()
+    try:
+        cache.unpin_cache(kept)
+    finally:
+        restarter.join()
+    assert [bytes(block) for block in cache.get_cache(key).data] == blocks
+    assert cache.describe(key).holds == ()
+
+
+def test_a_large_group_goes_in_chunks_and_asyncio_reads_many_at_once(cluster: LocalCluster) -> None:
+    async def story() -> None:
+        small = {"write_chunk_bytes": 16_384, "read_chunk_bytes": 16_384}
+        async with await connect_async(cluster.endpoint, timeout_ms=20_000, **small) as cache:
+            keys = [key_of(f"large {index}", 32) for index in range(4)]
+            await asyncio.gather(*(cache.put_cache(key, blocks_of(key.prefix, 32)) for key in keys))
+            for got, key in zip(
+                await asyncio.gather(*map(cache.get_cache, keys)), keys, strict=True
+            ):
+                assert [bytes(block) for block in got.data] == blocks_of(key.prefix, 32)
+
+    asyncio.run(story())
+
+
+def test_nobody_at_the_endpoint() -> None:
+    with connect("tcp://127.0.0.1:1", timeout_ms=300) as cache:
+        with pytest.raises(CallFailed) as caught:
+            cache.status()
+        assert caught.value.exit_code == 4
+    with pytest.raises(ConnectionEnded):
+        cache.status()
+
+
+# ---- memory that a node shares
+
+
+def test_groups_on_this_machine_are_read_without_their_node(
+    cluster: LocalCluster, cache: Connection
+) -> None:
+    """It stands still, and is not missed. What was read counts all the same."""
+    key, blocks = key_of("at hand"), blocks_of("at hand")
+    cache.put_cache(key, blocks, node="n1")
+    buffer = bytearray(4096 * 3)
+    with connect(cluster.endpoint) as other:
+        until(lambda: other.get_cache(key) and other._loop.shared, "the node shares its memory")
+        cluster.pause("n1")
+        try:
+            assert [bytes(block) for block in other.get_cache(key, timeout_ms=200).data] == blocks
+            assert other.get_into(key, buffer, timeout_ms=200).data[2] == blocks[2]
+            assert bytes(buffer) == b"".join(blocks)
+            got, missing = other.get_many([key, b"?" * 16], timeout_ms=500)
+            assert isinstance(got, GotGroup)
+            assert isinstance(missing, CallFailed)
+            assert [
+                bytes(block) for block in other.get_cache(key, blocks=[2, 0], timeout_ms=200).data
+            ] == [blocks[2], blocks[0]]
+        finally:
+            cluster.resume("n1")
+
+
+def test_what_is_read_last_before_a_connection_ends_counts(
+    cluster: LocalCluster, cache: Connection
+) -> None:
+    key = key_of("read last")
+    cache.put_cache(key, blocks_of("read last"), node="n1")
+
+    def hits() -> int:
+        return sum(
+            (cluster.figures()["node/n1"] or {}).get(f"process.hits.{tier}", 0)
+            for tier in ("DRAM", "SSD")
+        )
+
+    before, read = hits(), 0
+    with connect(cluster.endpoint) as other:
+        while not other._loop.shared or read < 5:
+            other.get_cache(key)
+            read += 1
+        for _ in range(3):
+            other.get_cache(key)
+    until(lambda: hits() >= before + read + 3, "every read is told")
+    assert hits() == before + read + 3
+
+
+def test_what_this_client_had_evicted_is_not_read_any_more(
+    cluster: LocalCluster, cache: Connection
+) -> None:
+    """Though its node may not have heard of it."""
+    key = key_of("evicted at hand")
+    cache.put_cache(key, blocks_of("evicted at hand"), node="n1")
+    cache.get_cache(key)
+    until(lambda: cache._loop.shared, "the node shares its memory")
+    cluster.pause("n1")
+    try:
+        cache.evict_cache(key)
+        with pytest.raises(CallFailed):
+            cache.get_cache(key, timeout_ms=500)
+    finally:
+        cluster.resume("n1")
+
+
+def mapped() -> int:
+    """How often this process has the memory of nodes."""
+    return Path("/proc/self/maps").read_text().count("memfd:pinfold")
+
+
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+def test_the_memory_of_a_node_goes_with_its_connection_though_nobody_reads_and_a_forked_child_has_none(
+    cluster: LocalCluster,
+) -> None:
+    """What is still mapped somewhere is not free, and the next life of a node takes as much
+    again.
+    """
+    key, others = key_of("mapped"), mapped()
+    with connect(cluster.endpoint) as cache:
+        cache.put_cache(key, blocks_of("mapped"), node="n1")
+        until(lambda: cache.get_cache(key) and cache._loop.shared, "the node shares its memory")
+        cache.get_cache(key)
+        assert mapped() > others
+        child = os.fork()
+        if child == 0:
+            os._exit(mapped() > others)
+        assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
+        cache.close()
+        assert mapped() <= others
+
+
+READER = """
+import sys, pinfold
+from tests.client.test_client_cluster import blocks_of, key_of
+with pinfold.connect(sys.argv[1]) as cache:
+    print("reads", flush=True)
+    while True:
+        try:
+            got = cache.get_cache(key_of("shared"), timeout_ms=200)
+        except pinfold.CallFailed:
+            print("missing", flush=True)
+        else:
+            assert [bytes(block) for block in got.data] == blocks_of("shared")
+"""
+
+
+def test_whoever_is_killed_the_other_one_goes_on_and_no_byte_is_wrong() -> None:
+    """A reader in the middle of a read has nothing to give back.
+
+    A node that dies under a reader is not read for ever.
+    """
+    with ExitStack() as stack:
+        own = stack.enter_context(LocalCluster(ClusterOptions(nodes=("n1",), stores=())))
+        cache = stack.enter_context(connect(own.endpoint))
+        key, blocks = key_of("shared"), blocks_of("shared")
+
+        def reader() -> tuple[subprocess.Popen[str], Callable[[], str]]:
+            command = [sys.executable, "-c", READER, own.endpoint]
+            process = stack.enter_context(
+                subprocess.Popen(command, stdout=subprocess.PIPE, text=True, cwd=ROOT)
+            )
+            stack.callback(process.kill)
+            assert process.stdout is not None
+            return process, process.stdout.readline
+
+        cache.put_cache(key, blocks)
+        (one, one_says), (other, other_says) = reader(), reader()
+        assert (one_says(), other_says()) == ("reads\n", "reads\n")
+        time.sleep(0.2)
+        one.kill()
+        cache.evict_cache(key)
+        assert cache.await_gone(key).outcome == "gone", "its room is given back"
+        assert other_says() == "missing\n"
+        cache.put_cache(key, blocks)
+        own.kill("n1")
+        assert other_says() == "missing\n"
+        assert other.poll() is None, "no byte was wrong"

@@ -1,0 +1,26 @@
+"""`set_limits` takes sizes and rates as people write them."""
+
+import pytest
+
+import pinfold
+
+
+def test_limits_take_units_and_refuse_what_is_unclear():
+    with pinfold.LocalCache() as cache:
+        limits = cache.set_limits(
+            "t", read_bytes_per_s=2e6, write_bytes_per_s="3 MiB/s", quota_bytes="1G"
+        ).limits
+        assert (limits.read_bytes_per_s, limits.write_bytes_per_s, limits.quota_bytes) == (
+            2_000_000,
+            3 << 20,
+            10**9,
+        )
+        for value, cause in (
+            ("10Gb/s", "bits"),
+            (0.5, "whole"),
+            (float("inf"), "whole"),
+            ("fast", "not a size"),
+        ):
+            with pytest.raises(ValueError, match=cause):
+                cache.set_limits("t", write_bytes_per_s=value)
+        assert cache.status().limits == (limits,)

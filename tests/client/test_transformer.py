@@ -1,0 +1,126 @@
+"""What it is all for: a model goes on from K/V that was stored, wherever it has lain, and computes
+the very same logits.
+"""
+
+from __future__ import annotations
+
+import os
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+pytest.importorskip("torch")
+
+import torch
+from attrs import evolve
+from torch import Tensor
+
+import pinfold
+from benchmarks.toy import Toy
+from pinfold.core.ids import Key, Layout, Tier
+from pinfold.local import LocalCache
+from tests.support.processes import until
+
+DEVICE = os.environ.get("PINFOLD_DEVICE", "cpu")
+LAYERS, HEADS, DIM, VOCABULARY = 3, 4, 16, 97
+PREFIX, REST = list(range(5, 69)), [7, 11, 13]
+LAYOUT = Layout("float32", (2, HEADS, len(PREFIX), DIM))
+KEY = Key(
+    "tenant",
+    "toy",
+    "seed-0",
+    LAYOUT,
+    "prefix-of-64",
+    LAYERS,
+    layers=(0, LAYERS),
+    tokens=(0, len(PREFIX)),
+)
+
+
+@pytest.fixture(scope="module")
+def toy() -> Toy:
+    return Toy(LAYERS, HEADS, DIM, VOCABULARY, DEVICE)
+
+
+def stored(cache: Any, toy: Toy, tier: Tier = Tier.DRAM) -> None:
+    """The prefix, layer by layer, as an engine computes it."""
+    _, kept = toy(PREFIX)
+    with cache.begin(KEY, kept[0].nbytes, tier=tier) as writer:
+        for layer, both in enumerate(kept):
+            writer.write(layer, both)
+        writer.seal()
+
+
+def fetched(cache: Any) -> list[Tensor]:
+    past = [torch.empty(LAYOUT.shape, device=DEVICE) for _ in range(LAYERS)]
+    cache.get_into(KEY, past)
+    return past
+
+
+def lies_in(cache: Any, *tiers: Tier) -> bool:
+    return cache.get_cache(KEY, blocks=[0]).tier in tiers
+
+
+def test_logits_are_the_same_to_the_bit_wherever_the_kv_has_lain(toy: Toy, tmp_path: Path) -> None:
+    """In memory, on disk, and in a process that was started anew; and in the HBM tier."""
+    expected, _ = toy(REST, toy(PREFIX)[1])
+    with LocalCache("4MiB", "64MiB", tmp_path) as cache:
+        stored(cache, toy)
+        assert torch.equal(toy(REST, fetched(cache))[0], expected)
+        numbers = count()
+
+        def is_on_disk() -> bool:
+            """What was not used for longest goes down, when there is more."""
+            cache.put_cache(Key("t", "m", "1", Layout(), str(next(numbers)), 1), [bytes(2**20)])
+            return cache.locate([KEY], touch=False).routes[0].tier is Tier.SSD
+
+        until(is_on_disk, "it lies on disk")
+        assert torch.equal(toy(REST, fetched(cache))[0], expected)
+    with LocalCache("4MiB", "64MiB", tmp_path, hbm="4MiB", device=DEVICE) as cache:
+        assert torch.equal(toy(REST, fetched(cache))[0], expected)
+        cache.evict_cache(KEY)
+        cache.await_gone(KEY)
+        stored(cache, toy, Tier.HBM)
+        assert lies_in(cache, Tier.HBM)
+        assert torch.equal(toy(REST, fetched(cache))[0], expected)
+
+
+def test_one_flipped_byte_is_a_miss_and_never_wrong_kv(toy: Toy) -> None:
+    with LocalCache("4MiB") as cache:
+        stored(cache, toy)
+        tier = cache._loop._wire._work._set.tiers[Tier.DRAM]  # type: ignore[attr-defined]
+        tier._slab[5_000] ^= 1
+        with pytest.raises(pinfold.CallFailed, match="Corrupt"):
+            fetched(cache)
+
+
+def test_a_tensor_that_is_not_what_the_key_says_is_refused(toy: Toy) -> None:
+    _, kept = toy(PREFIX)
+    with LocalCache("4MiB") as cache:
+        for wrong, sentence in (
+            (
+                [each.half() for each in kept],
+                "has dtype float16, but the key's layout specifies float32",
+            ),
+            ([each.reshape(2, HEADS, DIM, -1) for each in kept], "has shape"),
+        ):
+            with pytest.raises(ValueError, match=sentence):
+                cache.put_cache(KEY, wrong)
+        cache.put_cache(KEY, kept)
+        with pytest.raises(ValueError, match="has dtype float64"):
+            cache.get_into(KEY, [torch.empty(LAYOUT.shape, dtype=torch.float64)] * LAYERS)
+        with pytest.raises(ValueError, match="its buffer has 10"):
+            cache.get_into(KEY, [bytearray(10)] * LAYERS)
+        with pytest.raises(ValueError, match=f"has {LAYERS} blocks, but 1 buffers"):
+            cache.get_into(KEY, [bytearray(10)])
+        with pytest.raises(ValueError, match="has dtype float64"):
+            cache.get_into(KEY, torch.empty((LAYERS, *LAYOUT.shape), dtype=torch.float64))
+        with pytest.raises(ValueError, match=r"specifies uint8: use Layout\('float32'"):
+            cache.put_cache(evolve(KEY, layout=pinfold.Layout()), kept)
+        with pytest.raises(TypeError, match=r"requires a `pinfold.Key`, got 'hello'"):
+            cache.put_cache("hello", kept)  # type: ignore[arg-type]
+        with pytest.raises(TypeError, match="16-byte group ID, got 'hello'"):
+            cache.get_cache("hello")  # type: ignore[arg-type]
+        assert pinfold.Layout(torch.float32, list(LAYOUT.shape)) == LAYOUT  # type: ignore[arg-type]

@@ -1,0 +1,266 @@
+"""`PrefixCache` with the real transformers and PEFT libraries, on tiny random models."""
+
+from importlib import import_module
+from importlib.util import find_spec
+from pathlib import Path
+
+import pytest
+
+if not all(map(find_spec, ("torch", "transformers", "peft"))):
+    pytest.skip("needs torch, transformers and peft: make transformers", allow_module_level=True)
+
+import torch
+
+import pinfold
+from pinfold.processes.cluster import ClusterOptions, LocalCluster
+from tests.support.cuda_double import IS_REAL
+
+DEVICE = "cuda" if IS_REAL else "cpu"
+PROMPT = torch.randint(3, 100, (1, 150), generator=torch.Generator().manual_seed(0)).to(DEVICE)
+OPTIONS = {"max_new_tokens": 3, "return_dict_in_generate": True, "output_logits": True}
+SIZES = {
+    "vocab_size": 100,
+    "hidden_size": 32,
+    "intermediate_size": 32,
+    "num_hidden_layers": 2,
+    "num_attention_heads": 4,
+    "num_key_value_heads": 2,
+    "initializer_range": 0.2,
+    "pad_token_id": 0,
+    "bos_token_id": 1,
+    "eos_token_id": 2,
+}
+
+
+def tiny(kind="llama", **config):
+    library = import_module("transformers")  # takes seconds, so not during collection
+    torch.manual_seed(0)
+    auto = library.AutoModelForSeq2SeqLM if kind == "t5" else library.AutoModelForCausalLM
+    return auto.from_config(library.AutoConfig.for_model(kind, **SIZES | config)).to(DEVICE).eval()
+
+
+def wrap(model, cache, **options):
+    return import_module("pinfold.engines.transformers").PrefixCache(model, cache, **options)
+
+
+@pytest.fixture(autouse=True)
+def one_thread():
+    before = torch.get_num_threads()
+    torch.set_num_threads(1)
+    yield
+    torch.set_num_threads(before)
+
+
+@pytest.fixture
+def cache():
+    with pinfold.LocalCache("16MiB") as cache:
+        yield cache
+
+
+def hits(cached, prompt=PROMPT, tolerance=1e-4, **options):
+    """Tokens loaded by one call, whose output must equal the model's own."""
+    torch.manual_seed(1)
+    expected = cached.model.generate(input_ids=prompt, **OPTIONS | options)
+    torch.manual_seed(1)
+    output = cached.generate(input_ids=prompt, **OPTIONS | options)
+    assert torch.equal(output.sequences, expected.sequences)
+    torch.testing.assert_close(output.logits, expected.logits, atol=tolerance, rtol=0)
+    return cached.cached_tokens
+
+
+def warnings(caplog):
+    return [
+        record.getMessage()
+        for record in caplog.records
+        if record.name.startswith("pinfold.engines")
+    ]
+
+
+@pytest.mark.parametrize("kind", ["llama", "gpt2", "qwen3", "bloom"])
+def test_longest_cached_prefix_is_loaded(cache, kind, caplog):
+    cached = wrap(tiny(kind), cache)
+    forked = torch.cat([PROMPT[:, :100], PROMPT[:, :100]], 1)
+    prompts = PROMPT, PROMPT, PROMPT[:, :128], PROMPT[:, :10], forked, forked
+    assert [hits(cached, prompt) for prompt in prompts] == [0, 128, 127, 0, 64, 192]
+    with torch.inference_mode():
+        assert hits(cached, do_sample=True, repetition_penalty=1.5) == 128
+    assert warnings(caplog) == []
+
+
+def test_keys_and_values_of_different_shapes(cache):
+    model = tiny("deepseek_v3", num_key_value_heads=4, q_lora_rank=8, kv_lora_rank=8)
+    cached = wrap(model, cache)
+    assert [hits(cached), hits(cached)] == [0, 128]
+
+
+def test_hit_computes_only_the_rest(cache, monkeypatch):
+    cached, lengths = wrap(tiny(), cache), []
+    embedding = cached.model.get_input_embeddings()
+    monkeypatch.setattr(
+        embedding, "forward", lambda ids: lengths.append(ids.shape[1]) or embedding.weight[ids]
+    )
+    for _ in range(2):
+        cached.generate(PROMPT, max_new_tokens=1)
+    assert lengths == [150, 22]
+
+
+@pytest.mark.parametrize("hbm", [0, "1MiB"])
+def test_prefix_survives_reopening(tmp_path, hbm):
+    for expected in (0, 128):
+        with pinfold.LocalCache("4MiB", "16MiB", tmp_path, hbm=hbm, device=DEVICE) as cache:
+            assert hits(wrap(tiny(), cache)) == expected
+
+
+@pytest.mark.processes
+def test_cluster_shares_prefixes_and_its_outage_is_a_miss(caplog):
+    with LocalCluster(
+        ClusterOptions(nodes=("n1", "n2"), stores=(), values={"node.dram": "8MiB"})
+    ) as cluster:
+        endpoint = cluster.endpoint
+        for tenant, expected in (("a", 0), ("a", 128), ("b", 0)):
+            with pinfold.connect(endpoint) as cache:
+                assert hits(wrap(tiny(), cache, tenant=tenant)) == expected
+    with pinfold.connect(endpoint, timeout_ms=100) as cache:
+        cached = wrap(tiny(), cache, tenant="a")
+        assert [hits(cached), hits(cached)] == [0, 0]
+    assert len(warnings(caplog)) == 1
+
+
+def test_chunk_lost_after_the_lookup_is_recomputed(cache, monkeypatch):
+    cached = wrap(tiny(), cache)
+    monkeypatch.setattr(cache, "find_prefix", len)
+    assert [hits(cached, PROMPT[:, :70]), hits(cached), hits(cached)] == [0, 64, 128]
+
+
+def test_changed_weights_miss(cache):
+    cached = wrap(tiny(), cache)
+    weight = cached.model.model.layers[0].self_attn.k_proj.weight
+    for change in (
+        lambda: None,
+        lambda: weight.detach()[0, 1].add_(1),
+        lambda: weight.data.mul_(2),
+        lambda: (weight.data[0, 1].add_(1), cached.refresh()),
+        cached.model.double,
+    ):
+        change()
+        assert [hits(cached), hits(cached)] == [0, 128]
+    assert hits(wrap(tiny(rms_norm_eps=0.1), cache)) == 0
+    cached = wrap(tiny(), cache)
+    assert hits(cached) == 128
+    with torch.autocast(DEVICE, torch.bfloat16):
+        assert [hits(cached, tolerance=0.1, max_new_tokens=1) for _ in range(2)] == [0, 128]
+
+
+def test_each_adapter_has_its_own_prefixes(cache):
+    peft = import_module("peft")
+    config = peft.LoraConfig(
+        task_type="CAUSAL_LM", target_modules=["k_proj", "v_proj"], init_lora_weights=False
+    )
+    model = peft.get_peft_model(tiny(), config)
+    model.add_adapter("other", config)
+    cached = wrap(model.eval(), cache)
+    for name, expected in (("default", 0), ("other", 0), ("default", 128), ("other", 128)):
+        model.set_adapter(name)
+        assert hits(cached) == expected
+    with model.disable_adapter():
+        assert [hits(cached), hits(cached)] == [0, 128]
+    model.merge_adapter()
+    assert [hits(cached), hits(cached)] == [0, 128]
+
+
+@pytest.mark.parametrize(
+    ("name", "fault", "test"),
+    [
+        ("SWITCHES", (), test_each_adapter_has_its_own_prefixes),
+        ("_stamp", id, test_changed_weights_miss),
+    ],
+)
+def test_incomplete_fingerprint_is_caught(cache, monkeypatch, name, fault, test):
+    monkeypatch.setattr(import_module("pinfold.engines.live_weights"), name, fault)
+    with pytest.raises(AssertionError):
+        test(cache)
+
+
+def test_readme_example_hits_on_its_second_run(tmp_path, monkeypatch, capsys):
+    program = (
+        (Path(__file__).parents[2] / "README.md")
+        .read_text(encoding="utf-8")
+        .split("```python\n")[1]
+        .partition("```")[0]
+    )
+    name = "HuggingFaceTB/SmolLM2-135M-Instruct"
+    weights = import_module("huggingface_hub").try_to_load_from_cache(name, "model.safetensors")
+    if not isinstance(weights, str):
+        pytest.skip(f"needs {name}: make transformers")
+    monkeypatch.chdir(tmp_path)
+    for _ in range(2):
+        exec(program.replace(name, str(Path(weights).parent)), {})  # noqa: S102
+    cold, warm = [line.split(" ", 1) for line in capsys.readouterr().out.splitlines()]
+    assert (cold[0], warm[0], warm[1]) == ("0", "128", cold[1])
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"prompt": PROMPT.repeat(2, 1)},
+        {"num_beams": 2},
+        {"attention_mask": (PROMPT > 10).long()},
+        {"use_cache": False},
+        {"prompt": PROMPT * (PROMPT > 10)},
+        {"position_ids": 2 * torch.arange(150, device=DEVICE)[None]},
+        {"do_sample": True, "num_return_sequences": 2},
+        {"output_hidden_states": True},
+        {"cache_implementation": "static"},
+        {"prompt_lookup_num_tokens": 2},
+    ],
+    ids="-".join,
+)
+def test_unsupported_call_runs_uncached_with_one_warning(cache, options, caplog):
+    cached = wrap(tiny(), cache)
+    assert [hits(cached), hits(cached, **options), hits(cached, **options), hits(cached)] == [
+        0,
+        0,
+        0,
+        128,
+    ]
+    assert len(warnings(caplog)) == 1
+
+
+def steered():
+    model = tiny()
+    model.model.layers[0].mlp.register_forward_hook(lambda _module, _inputs, output: output + 1)
+    return model
+
+
+@pytest.mark.parametrize(
+    ("make", "reason"),
+    [
+        (lambda: tiny("mistral", sliding_window=16), "full attention"),
+        (lambda: tiny("mamba"), "full attention"),
+        (
+            lambda: tiny("t5", decoder_start_token_id=0, d_ff=8, num_decoder_layers=2),
+            "decoder-only",
+        ),
+        (lambda: tiny().train(), "training"),
+        (
+            lambda: tiny(rope_parameters={"rope_type": "dynamic", "factor": 2.0}),
+            "rest of the prompt",
+        ),
+        (steered, "hooks"),
+    ],
+)
+def test_unsupported_model_runs_uncached_with_one_warning(cache, make, reason, caplog):
+    cached = wrap(make(), cache)
+    assert [hits(cached), hits(cached)] == [0, 0]
+    (warning,) = warnings(caplog)
+    assert reason in warning
+
+
+def test_invalid_arguments_are_refused(cache):
+    for model, target, options in (
+        ("gpt2", cache, {}),
+        (tiny(), "folder", {}),
+        (tiny(), cache, {"chunk_tokens": 0}),
+    ):
+        with pytest.raises((TypeError, ValueError), match="must be"):
+            wrap(model, target, **options)

@@ -1,0 +1,42 @@
+"""Every module path of a release still imports. `released_modules.txt` lists them."""
+
+import subprocess
+import sys
+from importlib import import_module
+from importlib.util import find_spec
+from pathlib import Path
+
+import pytest
+
+from pinfold.moved import resolve_path
+
+RELEASED = Path(__file__).with_name("released_modules.txt").read_text().split()
+ENGINES = {"lmcache", "sglang", "transformers", "vllm"}
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+@pytest.mark.parametrize("old", RELEASED)
+def test_old_path_is_the_same_module(old):
+    if ENGINES & set(old.split(".")):  # `tests/engines` imports the adapters
+        assert resolve_path(old) == old
+        path = Path(import_module("pinfold").__file__).parents[1] / old.replace(".", "/")
+        assert path.is_dir() or path.with_suffix(".py").is_file()
+        return
+    if old.endswith((".hbm", ".tensors", ".live_weights")):
+        pytest.importorskip("torch", reason="needs torch: make torch")
+    module = import_module(old)
+    assert module is import_module(resolve_path(old))
+    assert module.__spec__.name == resolve_path(old)
+
+
+def test_old_name_imports_from_a_renamed_package():
+    code = (
+        "from pinfold.job import keeper; from pinfold.chaos.explorer import search;"
+        "print(keeper.__name__, search.__name__)"
+    )
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
+    assert done.stdout == "pinfold.workloads.hold_checker pinfold.verify.checker.search\n"
+
+
+def test_missing_module_of_a_renamed_package_is_not_found():
+    assert find_spec("pinfold.chaos.missing") is None

@@ -1,0 +1,74 @@
+# For `promtool test rules` (tests/deploy/test_deploy.py): a day on which all goes wrong, and one on which nothing does.
+rule_files: [alerts.yml]
+evaluation_interval: 1m
+tests:
+  - name: all goes wrong
+    interval: 1m
+    input_series:
+      - {series: 'up{job="pinfold", instance="a"}', values: "0x30"}
+      - {series: 'pinfold_ready{process="directory"}', values: "0x30"}
+      - {series: 'pinfold_failed_commits_total{outcome="refused"}', values: "0+1x30"}
+      - {series: 'pinfold_nodes{standing="away"}', values: "1x30"}
+      - {series: 'pinfold_copies_rotten_total', values: "0x20 1x10"}
+      - {series: 'pinfold_failed_work_total{process="node/n1", reason="FAILED"}', values: "0+5x30"}
+      - {series: 'pinfold_tier_short_bytes{process="node/n1"}', values: "4096 0 4096 4096 0 4096x25"}
+      - {series: 'pinfold_commit_seconds_bucket{le="0.1"}', values: "0+90x30"}
+      - {series: 'pinfold_commit_seconds_bucket{le="0.2"}', values: "0+100x30"}
+      - {series: 'pinfold_commit_seconds_bucket{le="+Inf"}', values: "0+100x30"}
+      - {series: 'pinfold_read_seconds_bucket{le="0.5"}', values: "0+90x30"}
+      - {series: 'pinfold_read_seconds_bucket{le="1"}', values: "0+100x30"}
+      - {series: 'pinfold_read_seconds_bucket{le="+Inf"}', values: "0+100x30"}
+      - {series: 'pinfold_room_in_vain_total', values: "0+5x30"}
+      - {series: 'pinfold_shed_messages_total{process="directory"}', values: "0+5x30"}
+      - {series: 'pinfold_oldest_hold_seconds{kind="pin"}', values: "30000+60x30"}
+      - {series: 'pinfold_dropped_messages_total{process="node/n1"}', values: "0+60x30"}
+      - {series: 'pinfold_leader{job="a", directory="d1"}', values: "0x30"}
+      - {series: 'pinfold_leader{job="b", directory="d1"}', values: "1x30"}
+      - {series: 'pinfold_standby_lag_seconds{job="b", directory="d2"}', values: "60x30"}
+      - {series: 'pinfold_etcd_bytes{kind="used"}', values: "90x30"}
+      - {series: 'pinfold_etcd_bytes{kind="quota"}', values: "100x30"}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 25m
+        exp_samples:
+          - {labels: '{alertname="PinfoldCannotCommit"}', value: 1}
+          - {labels: '{alertname="PinfoldDiskFails"}', value: 1}
+          - {labels: '{alertname="PinfoldDiskShort"}', value: 1}
+          - {labels: '{alertname="PinfoldDown"}', value: 1}
+          - {labels: '{alertname="PinfoldEtcdNearQuota"}', value: 1}
+          - {labels: '{alertname="PinfoldNoLeader"}', value: 1}
+          - {labels: '{alertname="PinfoldNoStandby"}', value: 1}
+          - {labels: '{alertname="PinfoldNoSpace"}', value: 1}
+          - {labels: '{alertname="PinfoldNodeAway"}', value: 1}
+          - {labels: '{alertname="PinfoldNotReady"}', value: 1}
+          - {labels: '{alertname="PinfoldOldHold"}', value: 1}
+          - {labels: '{alertname="PinfoldOverloaded"}', value: 1}
+          - {labels: '{alertname="PinfoldRot"}', value: 1}
+          - {labels: '{alertname="PinfoldSlowCommits"}', value: 1}
+          - {labels: '{alertname="PinfoldSlowReads"}', value: 1}
+          - {labels: '{alertname="PinfoldStrangers"}', value: 1}
+
+  - name: nothing does
+    interval: 1m
+    input_series:
+      - {series: 'up{job="pinfold", instance="a"}', values: "1x30"}
+      - {series: 'pinfold_up{process="node/n1"}', values: "1x30"}
+      - {series: 'pinfold_ready{process="directory"}', values: "1x30"}
+      - {series: 'pinfold_failed_commits_total{outcome="refused"}', values: "3x30"}
+      - {series: 'pinfold_nodes{standing="away"}', values: "0 1 1 0x27"}
+      - {series: 'pinfold_copies_rotten_total', values: "2x30"}
+      - {series: 'pinfold_failed_work_total{process="node/n1", reason="FAILED"}', values: "7x30"}
+      - {series: 'pinfold_failed_work_total{process="node/n1", reason="NO_SPACE"}', values: "0+5x30"}
+      - {series: 'pinfold_tier_short_bytes{process="node/n1"}', values: "4096 4096 0x28"}
+      - {series: 'pinfold_commit_seconds_bucket{le="0.1"}', values: "0+100x30"}
+      - {series: 'pinfold_commit_seconds_bucket{le="+Inf"}', values: "0+100x30"}
+      - {series: 'pinfold_refusals_total{reason="NoSpace"}', values: "0+5x30"}
+      - {series: 'pinfold_room_in_vain_total', values: "7x30"}
+      - {series: 'pinfold_oldest_hold_seconds{kind="pin"}', values: "0+60x30"}
+      - {series: 'pinfold_hits_total{tier="DRAM"}', values: "0+30x30"}
+      - {series: 'pinfold_misses_total', values: "0+10x30"}
+    promql_expr_test:
+      - {expr: ALERTS, eval_time: 25m, exp_samples: []}
+      - expr: round(pinfold:hit_ratio:rate5m, 0.01)
+        eval_time: 25m
+        exp_samples: [{labels: "{}", value: 0.75}]

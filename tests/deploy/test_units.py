@@ -1,0 +1,135 @@
+"""The units for systemd: it takes them, and what they start is a cluster that says when it serves
+and that it lives.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+import shutil
+import socket
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from pinfold.processes.probe import free_port
+from tests.support.processes import PINFOLD, below, until
+
+ROOT = Path(__file__).resolve().parents[2]
+UNITS = ROOT / "deploy" / "systemd"
+
+
+@pytest.fixture(autouse=True)
+def installed(tmp_path: Path) -> None:
+    """Below this folder."""
+    there = tmp_path / "opt" / "pinfold" / "bin"
+    there.mkdir(parents=True)
+    (there / "pinfold").symlink_to(PINFOLD)
+
+
+def test_systemd_takes_the_units(tmp_path: Path) -> None:
+    found = shutil.which("systemd-analyze")
+    if found is None:
+        pytest.skip("systemd is not there")
+    for unit in UNITS.iterdir():
+        (tmp_path / unit.name).write_text(below(tmp_path, unit.read_text()))
+    done = subprocess.run(
+        [found, "verify", *tmp_path.glob("*.service")],
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
+    assert [line for line in done.stderr.splitlines() if "pinfold" in line] == []
+
+
+@contextmanager
+def started(unit: str, name: str, folder: Path) -> Iterator[Callable[[], str]]:
+    """The process of a unit, as systemd starts it; what it gives says what the process has told."""
+    (command,) = re.findall(
+        r"^ExecStart=(.*)$", below(folder, (UNITS / unit).read_text()), re.MULTILINE
+    )
+    text = (UNITS / unit).read_text().replace("%i", name)
+    sandbox = [
+        "unshare",
+        "-rm",
+        sys.executable,
+        str(Path(__file__).with_name("sandbox.py")),
+        text,
+        str(folder),
+    ]
+    if subprocess.run("unshare -rm true", shell=True, check=False).returncode:
+        print("user namespaces are unavailable: running the unit without its sandbox")
+        sandbox = []
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as heard:
+        heard.bind(str(folder / f"{unit}.notify"))
+        heard.settimeout(60)
+        environment = os.environ | {
+            "NOTIFY_SOCKET": str(folder / f"{unit}.notify"),
+            "WATCHDOG_USEC": "200000",
+        }
+        with subprocess.Popen(
+            sandbox + shlex.split(command.replace("%i", name)), env=environment
+        ) as process:
+            try:
+                yield lambda: heard.recv(100).decode()
+                process.terminate()
+                assert process.wait(60) == 0
+            finally:
+                process.kill()
+
+
+@pytest.mark.processes
+def test_what_the_units_start_is_a_cluster(tmp_path: Path) -> None:
+    folder, address = tmp_path / "etc" / "pinfold", f"tcp://127.0.0.1:{free_port()}"
+
+    def pinfold(*words: str | Path) -> str:
+        return subprocess.run(
+            [PINFOLD, *words], stdout=subprocess.PIPE, text=True, timeout=60, check=True
+        ).stdout
+
+    settings = (f"directory.bind={address}", "node.dram=1MiB", "node.ssd=1MiB")
+    # Peers may use another name than the advertised one.
+    address = address.replace("127.0.0.1", "localhost")
+    pinfold(
+        "keys",
+        "cluster",
+        folder,
+        "--nodes",
+        "n1",
+        "--endpoints",
+        address,
+        *(f"--set={each}" for each in settings),
+    )
+    config, store = folder / "pinfold.toml", tmp_path / "mnt" / "shared"
+    store.mkdir(parents=True)
+    config.write_text(f'{config.read_text()}[stores.shared]\npath = "{store}"\n')
+    with started("pinfold-node@.service", "n1", tmp_path) as hear_node:
+        assert {hear_node(), hear_node(), hear_node()} == {"WATCHDOG=1"}, (
+            "it lives, and is of no use without a directory"
+        )
+        with started("pinfold-directory.service", "", tmp_path) as hear:
+            assert {hear(), hear(), hear()} == {"READY=1", "WATCHDOG=1"}
+            until(lambda: hear_node() == "READY=1", "the node is registered")
+            said = json.loads(
+                pinfold(
+                    "--config",
+                    folder / "pinfold.toml",
+                    "--key",
+                    folder / "admin.key",
+                    "status",
+                    "--json",
+                )
+            )
+            assert [line["node"] for line in said["nodes"] if line["alive"]] == ["n1", "shared"]
+            admin = ("--config", config, "--key", folder / "admin.key")
+            pinfold(
+                *admin, "move", pinfold(*admin, "put", config, "--tier", "ssd").strip(), "shared"
+            )
+            assert len(list(store.glob("*.blocks"))) == 1

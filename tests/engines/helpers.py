@@ -1,0 +1,232 @@
+"""Helpers for real engines: the documented commands, small models, `vllm serve`, and the engines'
+own tests.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+import signal
+import subprocess
+import sys
+from collections.abc import Iterable
+from contextlib import ExitStack, contextmanager, suppress
+from importlib.util import find_spec
+from pathlib import Path
+from runpy import run_path
+from threading import Thread
+from typing import Any
+from urllib.request import Request, urlopen
+
+import pytest
+
+from pinfold.processes.probe import free_port
+from tests.support.processes import until
+
+HERE = Path(__file__).parent
+ROOT = HERE.parents[1]
+PATHS = os.pathsep.join([str(HERE), str(ROOT / "examples" / "vllm_shared_cache"), str(ROOT)])
+ON_CPU = {
+    "VLLM_CPU_KVCACHE_SPACE": "1",
+    "VLLM_CPU_OMP_THREADS_BIND": "nobind",
+    "OMP_NUM_THREADS": "1",
+    "HF_HUB_OFFLINE": "1",
+    "VLLM_NO_USAGE_STATS": "1",
+    "DO_NOT_TRACK": "1",
+    "LMCACHE_TRACK_USAGE": "false",
+    "VLLM_HOST_IP": "127.0.0.1",
+    "SGLANG_HOST_IP": "127.0.0.1",
+    "GLOO_SOCKET_IFNAME": "lo",
+}
+"""A small model on the CPU, on loopback, without telemetry."""
+SLOW = pytest.mark.nightly
+"""Run by `make engines`, but not by CI."""
+FAMILIES = {
+    "Llama": {},
+    "Gemma2": {"head_dim": 64, "sliding_window": 128, "tie_word_embeddings": True},
+    "DeepseekV2": {
+        "num_key_value_heads": 4,
+        "first_k_dense_replace": 2,
+        "q_lora_rank": None,
+        "num_experts_per_tok": 2,
+        "initializer_range": 0.05,
+    },
+}
+
+
+def needs(engine):
+    """Marks for a module that needs an engine.
+
+    Under `tests/engines/run`, a missing engine fails instead of skipping.
+    """
+    missing = find_spec(engine) is None and not os.environ.get("PINFOLD_REQUIRE_ENGINES")
+    skip = pytest.mark.skipif(missing, reason=f"{engine} is not installed: run `make engines`")
+    return [skip, pytest.mark.filterwarnings("ignore")]
+
+
+def pasted(page: str, endpoint: str) -> list[str]:
+    """The command of a page in `docs/engines`, in words as a shell would make them, for a cluster
+    that runs.
+    """
+    text = (ROOT / "docs" / "engines" / page).read_text(encoding="utf-8")
+    commands = re.findall(r"^```console\n\$ (.*?)^```", text, re.DOTALL | re.MULTILINE)
+    [command] = [command for command in commands if "tcp://HOST:7400" in command]
+    return shlex.split(command.replace("\\\n", "").replace("tcp://HOST:7400", endpoint))
+
+
+def make_model(folder, seed=7, family="Llama", **overrides):
+    """A random model, by default of two layers."""
+    import torch
+    import transformers
+
+    torch.manual_seed(seed)
+    shape = {
+        "hidden_size": 256,
+        "intermediate_size": 512,
+        "num_hidden_layers": 2,
+        "num_attention_heads": 4,
+        "num_key_value_heads": 2,
+        "vocab_size": 1_000,
+        "max_position_embeddings": 4_096,
+        "bos_token_id": 1,
+        "eos_token_id": 2,
+        "initializer_range": 0.2,
+    }
+    config = getattr(transformers, f"{family}Config")(**shape | FAMILIES[family] | overrides)
+    model = getattr(transformers, f"{family}ForCausalLM")(config).to(torch.float32)
+    # With large tied embeddings, it repeats its last token even if the KV is wrong.
+    if family == "Gemma2":
+        model.model.embed_tokens.weight.data *= 0.03
+    model.save_pretrained(folder)
+    return folder
+
+
+def make_lora(folder, seed):
+    """A random adapter that changes the values of that Llama."""
+    import torch
+    from safetensors.torch import save_file
+
+    torch.manual_seed(seed)
+    folder.mkdir(exist_ok=True)
+    name = "base_model.model.model.layers.0.self_attn.v_proj.lora_{}.weight"
+    weights = {name.format("A"): torch.randn(8, 256), name.format("B"): torch.randn(128, 8) / 8}
+    save_file(weights, folder / "adapter_model.safetensors")
+    (folder / "adapter_config.json").write_text(
+        '{"peft_type": "LORA", "r": 8, "lora_alpha": 8, "target_modules": ["v_proj"]}'
+    )
+    return folder
+
+
+def transfer_config(endpoint: str, **extra: Any) -> dict[str, Any]:
+    """The configuration in the documented command."""
+    *words, config = pasted("vllm.md", endpoint)
+    assert words == ["vllm", "serve", "MODEL", "--kv-transfer-config"]
+    transfer: dict[str, Any] = json.loads(config)
+    transfer["kv_connector_extra_config"] |= extra
+    return transfer
+
+
+@contextmanager
+def serving(model, endpoint, *flags):
+    """Two servers, started by the documented command: the URL and the process of each."""
+    program, *words = [
+        str(model) if word == "MODEL" else word for word in pasted("vllm.md", endpoint)
+    ]
+    command = [
+        Path(sys.executable).with_name(program),
+        *words,
+        "--dtype=float32",
+        "--enforce-eager",
+        "--max-model-len=2048",
+        "--max-num-seqs=4",
+        "--host=127.0.0.1",
+        "--enable-prompt-tokens-details",
+        *flags,
+    ]
+
+    def is_up(url, process):
+        assert process.poll() is None, "the server has exited"
+        with suppress(OSError), urlopen(f"{url}/health", timeout=5):
+            return True
+        return False
+
+    def stop(process):
+        process.terminate()
+        with suppress(subprocess.TimeoutExpired):
+            process.wait(30)
+        with suppress(ProcessLookupError):  # the engine behind a killed server lives on
+            os.killpg(process.pid, signal.SIGKILL)
+
+    with ExitStack() as stack:
+        servers = []
+        for port in (free_port(), free_port()):
+            process = stack.enter_context(
+                subprocess.Popen([*command, f"--port={port}"], process_group=0)
+            )
+            stack.callback(stop, process)
+            servers.append((f"http://127.0.0.1:{port}", process))
+        until(lambda: all(is_up(*server) for server in servers), "the servers are up", wait_s=900)
+        yield servers
+
+
+@contextmanager
+def routed(urls, **options):
+    """The URL of `examples/router.py` in front of these engines."""
+    with run_path(str(ROOT / "examples" / "router.py"))["serve"](list(urls), **options) as server:
+        thread = Thread(target=server.serve_forever)
+        thread.start()
+        try:
+            yield f"http://127.0.0.1:{server.server_port}"
+        finally:
+            server.shutdown()
+            thread.join()
+
+
+def ask(url: str, model: Path | str, prompt: list[int] | str, tokens: int) -> Any:
+    """The answer to a text or to token IDs."""
+    asked = {
+        "model": str(model),
+        "prompt": prompt,
+        "max_tokens": tokens,
+        "temperature": 0,
+        "ignore_eos": True,
+        "return_token_ids": True,
+    }
+    headers = {"Content-Type": "application/json"}
+    with urlopen(
+        Request(f"{url}/v1/completions", json.dumps(asked).encode(), headers), timeout=300
+    ) as answer:
+        return json.load(answer)
+
+
+def judged(
+    plugin: str, tests: Path | str, without: Iterable[str], endpoint: str, folder: Path = HERE
+) -> str:
+    """What pytest says at the end of an engine's own tests, when `plugin` has put our class in the
+    place of theirs.
+    """
+    ran = subprocess.run(
+        [
+            sys.executable,
+            "-m",
+            "pytest",
+            "--noconftest",
+            "-q",
+            "-W",
+            "ignore::DeprecationWarning",
+            "-p",
+            plugin,
+            str(tests),
+            "-k",
+            f"not {' and not '.join(without)}",
+        ],
+        cwd=folder,
+        env={**os.environ, "PYTHONPATH": PATHS, "PINFOLD_ENDPOINT": endpoint},
+        timeout=300,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    return ran.stdout[-4_000:]

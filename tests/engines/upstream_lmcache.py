@@ -1,0 +1,33 @@
+"""A pytest plug-in: LMCache's own tests of its L2 adapters, unmodified, judge ours
+(`make engines`).
+"""
+
+from __future__ import annotations
+
+import os
+import uuid
+from typing import Any
+
+import lmcache.v1.distributed.l2_adapters.mock_l2_adapter as theirs
+
+from pinfold.engines.lmcache import PinfoldL2Adapter
+
+
+class Judged(PinfoldL2Adapter):
+    """With the configuration of theirs, and a tenant of its own.
+
+    Their lookups name no layout, so it stands here.
+    """
+
+    def __init__(self, config: Any) -> None:
+        super().__init__(
+            {
+                "endpoint": os.environ["PINFOLD_ENDPOINT"],
+                "tenant": uuid.uuid4().hex,
+                "layout": "theirs",
+            }
+        )
+        self._max_capacity_bytes = int(config.max_size_gb * 2**30)
+
+
+theirs.MockL2Adapter = Judged

@@ -1,0 +1,70 @@
+"""A pytest plug-in: vLLM's own tests of its file tier, unmodified, judge ours (`make engines`).
+
+Many of them look whether a chunk has a file: an empty one is made once a put has come back.
+"""
+
+from __future__ import annotations
+
+import os
+import uuid
+from pathlib import Path
+from typing import Any
+from unittest.mock import DEFAULT, patch
+
+import vllm.v1.kv_offload.tiering.fs.manager as theirs
+
+from pinfold.engines.vllm import PinfoldTier
+
+
+class Names:
+    """In the place of their mapper from chunks to files."""
+
+    def __init__(self, folder: str) -> None:
+        self._folder = Path(folder)
+
+    def get_file_name(self, key: Any) -> str:
+        return str(self._folder / key.hex())
+
+
+class Judged(PinfoldTier):
+    """With the arguments of the file tier.
+
+    Each has a tenant of its own, as theirs has a folder, unless it is the same one.
+    """
+
+    def __init__(
+        self,
+        *given: Any,
+        root_dir: str,
+        n_read_threads: int = 0,
+        n_write_threads: int = 0,
+        **more: Any,
+    ) -> None:
+        tenant = uuid.uuid5(uuid.NAMESPACE_URL, f"{os.getpid()}{root_dir}").hex
+        # Their tests have a mock spec and no workers.
+        with patch.multiple(
+            "pinfold.engines.vllm.tier", check_scheduler=DEFAULT, check_standalone_tier=DEFAULT
+        ):
+            super().__init__(
+                *given, endpoint=os.environ["PINFOLD_ENDPOINT"], tenant=tenant, timeout="4s", **more
+            )
+        self.file_mapper = Names(root_dir)
+        self._standalone = False  # their tests call drain_jobs() to wait, not to reset
+
+    def _store(self, keys: list[Any], chunks: list[Any]) -> list[bool]:
+        stored = super()._store(keys, chunks)
+        for key, is_there in zip(keys, stored, strict=True):
+            if is_there:
+                Path(self.file_mapper.get_file_name(key)).touch()
+        return stored
+
+    @property
+    def _lookup_manager(self) -> Any:
+        return self._finder
+
+    @property
+    def events(self) -> Any:
+        return None if self._announced is None else list(self._events)
+
+
+theirs.FileSystemTierManager = Judged

@@ -1,9 +1,0 @@
-import pytest
-
-from tests.etcd_server import EtcdServer
-
-
-@pytest.fixture(scope="module")
-def server(tmp_path_factory):
-    with EtcdServer(tmp_path_factory.mktemp("etcd")) as running:
-        yield running

@@ -1,0 +1,116 @@
+"""Flow control at a node: direct writes, bounded buffers and queued reads."""
+
+from contextlib import closing
+from functools import partial
+
+import pytest
+
+from pinfold import Key, Layout, Spec
+from pinfold.backends.tiers.dram import DramTier
+from pinfold.core.answers import Route
+from pinfold.core.client import Client
+from pinfold.core.client.calls import Call, ReadRoute
+from pinfold.core.client.state import ClientConfig
+from pinfold.core.effects import Instance
+from pinfold.core.events import Tick
+from pinfold.core.ids import Tier
+from pinfold.core.node import Node
+from pinfold.core.node.state import Copy, Place, Stage
+from pinfold.core.reports import Condition
+from pinfold.core.requests import Read, Write
+from pinfold.loops.flow_control import READ_BYTES, WRITE_BYTES, Intake
+from pinfold.settings.sources import load
+from pinfold.transport.base import MIB
+from tests.support.zmq_harness import (
+    COPY,
+    arrived,
+    blocks,
+    client_fixture,  # noqa: F401
+    let_go,
+    run,
+    server_fixture,  # noqa: F401
+    stat,
+    wires_fixture,  # noqa: F401
+)
+
+pytestmark = pytest.mark.parametrize("wires", ["near"], indirect=True)
+
+
+@pytest.fixture
+def node(server):
+    return Node(load({"node.name": "n1"}).settings.node_config(server.address), "boot")
+
+
+@pytest.mark.parametrize("disk_works", [True, False])
+def test_a_client_waits_for_a_busy_node_but_not_for_a_hung_one(server, client, node, disk_works):
+    intake = Intake(node, server, None)
+    machine = Client(ClientConfig(client.name, ("directory",), "boot"))
+    client.send(server.address, stat())
+    run(client, server, until=arrived(1))
+    route = Route(bytes(16), COPY, "n1", server.address, Tier.SSD, 1, bytes(16), 1, 4_096)
+    events, sent, failed = [Call(1, ReadRoute(route))], 0, 0
+    for now in range(0, 4_900, 250):
+        for ready in [machine.step(event, now) for event in (*events, Tick())]:
+            sent, failed = sent + len(ready.send), failed + len(ready.reply)
+            for send in ready.send:
+                intake.queue(client.name, send.message)
+        intake.has_worked = disk_works
+        intake.reassure(now)
+        server.send(client.name, let_go(0))
+        events = [
+            each
+            for _, each in run(server, client, until=lambda got: (server.address, let_go(0)) in got)
+        ]
+    assert (sent, failed, intake.waiting) == ((1, 0, 1) if disk_works else (3, 1, 1))
+
+
+def reserve(node, size):
+    """Reserve the first slots of DRAM for client/a."""
+    spec = Spec(bytes(16), Key("t", "m", "r", Layout(), "p", 1), (size,))
+    instance = Instance(COPY, Tier.DRAM, ((0, spec.slots),))
+    place = Place(instance, instance.slots, Stage.FILLING)
+    node.state.copies[COPY] = Copy(COPY, spec, Condition.RESERVED, (place,), writer="client/a")
+    return instance, spec
+
+
+def test_a_write_lands_in_its_slots_only_while_they_are_reserved(server, client, node):
+    with closing(DramTier(8_192)) as dram:
+        Intake(node, server, dram)
+        (slots,), _ = dram.expose(*reserve(node, 32 * MIB), (0,))
+        client.lend(server.address, Write(client.name, "t", COPY, (0,), (0,), (b"x" * (32 * MIB),)))
+        run(client, until=lambda _: server.poll(0) or client.counters.accepted)
+        run(server, until=lambda _: slots[0])
+        del node.state.copies[COPY]
+        slots[:] = bytes(32 * MIB)
+        ((_, write),) = run(client, server, until=arrived(1))
+        assert (len(write.data), bytes(slots).count(b"x")) == (0, 0)
+
+
+def test_write_buffers_are_limited_and_return_with_their_payload(server, node):
+    Intake(node, server, None)
+    ask = partial(
+        server.sink,
+        "client/a",
+        Write("client/a", "t", COPY, (0,), (0,)),
+        (WRITE_BYTES // 2,),
+        1_000,
+    )
+    held = [ask(), ask()]
+    assert all(held)
+    assert ask() is None
+    held.pop()
+    assert ask() is not None
+
+
+def test_a_stalled_reader_loses_the_buffers_that_another_client_waits_for(server, client, node):
+    intake, read = Intake(node, server, None), Read("client/b", "t", COPY, (0,))
+    client.send(server.address, stat())
+    run(client, server, until=arrived(1))
+    server.send(client.name, blocks(1, *[bytes(READ_BYTES // 8)] * 12))
+    intake.queue("client/b", read)
+    assert [list(intake.admitted(now)) for now in (0, 999, 1_000, 1_001)] == [
+        [],
+        [],
+        [],
+        [("client/b", read)],
+    ]

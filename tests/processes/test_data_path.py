@@ -1,0 +1,147 @@
+"""The store path of a real node: stalled peers, shared buffers, long batches and the memory
+bound.
+"""
+
+import os
+import re
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+import pinfold
+from pinfold.client import calls
+from pinfold.core.client.calls import BeginGroup
+from pinfold.core.requests import NodeRefused, NodeStat, Read, Write
+from pinfold.processes.cluster import ClusterOptions, LocalCluster
+from pinfold.transport.base import MIB
+from pinfold.transport.zmq import ClientWire
+from tests.support.zmq_harness import run
+
+
+def key(name):
+    return pinfold.Key("team", "model", "1", pinfold.Layout(), str(name), 1)
+
+
+def cluster_of(dram, ssd):
+    values = {"node.dram": dram, "node.ssd": ssd, "node.group": "32MiB"}
+    return LocalCluster(ClusterOptions(("n1",), values=values, stores=()))
+
+
+def connect(cluster):
+    return pinfold.connect(cluster.endpoint, timeout_ms=60_000)
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with cluster_of("128MiB", "0") as started:
+        yield started
+
+
+def test_a_stalled_writer_never_reaches_reused_slots():
+    with cluster_of("48MiB", "0") as cluster, connect(cluster) as cache, connect(cluster) as other:
+        put, node = calls.put(key("stalled"), [b"s" * (32 * MIB)]).op, cluster.nodes["n1"].endpoint
+        created = cache.run(BeginGroup(put.spec), timeout_ms=60_000).value
+        with ClientWire(cache.config.client) as wire:
+            run(wire, until=lambda _: other.stat(node).copies)
+            wire.send(node, NodeStat(wire.name, "connect"))
+            run(wire, until=len)
+            cluster.pause("n1")  # or it could keep up, and receive the whole write at once
+            wire.lend(node, Write(wire.name, "t", created.copy, (0,), put.checksums, put.data))
+            wire.poll(2)  # and is not polled again, so most bytes stay behind
+            cluster.resume("n1")
+            other.stat(node)
+            cache.close()
+            other.await_gone(key("stalled"))
+            other.put_cache(key("next"), [b"n" * (32 * MIB)])
+            run(
+                wire,
+                until=lambda got: any(
+                    isinstance(each, NodeRefused) and each.copy == created.copy for _, each in got
+                ),
+            )
+        assert bytes(other.get_cache(key("next")).data[0]).count(b"n") == 32 * MIB
+
+
+def test_a_shared_buffer_is_stored_without_the_socket_and_verified_by_the_node(cluster):
+    buffer, content = pinfold.shared_buffer(MIB), os.urandom(MIB)
+    buffer[:] = content
+    with connect(cluster) as cache:
+        before = dict(cache.stat(cluster.nodes["n1"].endpoint).counters)["wire.bytes_received"]
+        cache.put_cache(key("shared"), [buffer])
+        assert cluster.figures()["node/n1"]["wire.bytes_received"] - before < MIB // 8
+        changed = calls.put(key("changed"), [buffer]).op
+        buffer[7] ^= 1
+        with pytest.raises(pinfold.CallFailed, match="ManifestMismatch"):
+            cache.run(changed)
+        assert cache.get_cache(key("shared")).data[0] == content
+
+
+def test_a_put_that_fails_lets_go_of_its_buffer(cluster):
+    block = bytearray(24 * MIB)
+    with connect(cluster) as cache:
+        cache.put_cache(key("first"), [b"x"])
+        wire = cache._loop._wire
+        cluster.pause("n1")
+        try:
+            future = cache.submit_put(key("lent"), [block])
+            run(until=lambda _: wire.counters.bytes_sent > len(block))
+            future.cancel()
+            run(until=lambda _: future.done())
+            rest = wire._links[cluster.nodes["n1"].endpoint][0].near._rest
+            assert rest
+            assert not any(memoryview(part).obj is block for part in rest)
+        finally:
+            cluster.resume("n1")
+
+
+def test_stalled_readers_do_not_block_the_others(cluster):
+    node = cluster.nodes["n1"].endpoint
+    with (
+        connect(cluster) as cache,
+        ClientWire("client/a") as a,
+        ClientWire("client/b") as b,
+        ClientWire("client/c") as c,
+    ):
+        copy = cache.put_cache(key("read"), [bytes(32 * MIB)]).copy
+        for wire in (a, b, c):
+            wire.send(node, Read(wire.name, "t", copy, (0,)))
+            run(wire, until=lambda _, wire=wire: not wire._waiting())
+        assert len(cache.read(cache.locate([key("read")]).routes[0]).data[0]) == 32 * MIB
+
+
+def test_eight_engines_lose_no_store_and_the_node_stays_within_its_memory_bound():
+    def peak():
+        return (
+            int(
+                re.search(
+                    r"VmHWM:\s+(\d+)", Path(f"/proc/{cluster.nodes['n1'].pid}/status").read_text()
+                )[1]
+            )
+            << 10
+        )
+
+    def engine(number):
+        keys = [key(f"{number}/{at}") for at in range(32)]
+        with connect(cluster) as cache:
+            done = cache.put_many([(each, [block]) for each in keys]) + cache.get_many(keys)
+        return [each for each in done if isinstance(each, Exception)]
+
+    block = os.urandom(2 * MIB)
+    with cluster_of("0", "1GiB") as cluster, ThreadPoolExecutor(8) as pool:
+        idle = peak()
+        assert list(pool.map(engine, range(8))) == [[]] * 8
+        assert peak() - idle < 160 * MIB
+
+
+def test_a_batch_longer_than_calls_max_is_stored_whole(cluster):
+    with pinfold.connect(cluster.endpoint, timeout_ms=60_000, calls_max=600) as cache:
+        done = cache.store_chain([key(f"long/{at}") for at in range(1_500)], [[b"x"]] * 1_500)
+    assert [each for each in done if isinstance(each, Exception)] == []
+
+
+def test_the_tail_of_a_batch_that_times_out_certainly_did_not_happen(cluster):
+    with connect(cluster) as cache:
+        done = cache.put_many([(key(f"late/{at}"), [b"x"]) for at in range(2_000)], timeout_ms=1)
+        assert (done[-1].refusal.reason, done[-1].definite) == ("DeadlineReached", True)
+        assert cache.find_prefix([key("late/1999")]) == 0

@@ -1,0 +1,133 @@
+"""Real processes whose directory has no disk (`directory.store = "memory"`): it is killed, and what
+nodes have is not lost.
+"""
+
+from __future__ import annotations
+
+import shutil
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from pinfold.backends.metadata.lmdb_folder import DATA_NAME
+from pinfold.client import Connection, connect
+from pinfold.client.loop import CallFailed
+from pinfold.core.answers import Described
+from pinfold.core.client.calls import GotGroup
+from pinfold.core.ids import Key, Layout
+from pinfold.processes.cluster import LocalCluster
+from tests.support.processes import in_process, small, until
+
+pytestmark = pytest.mark.processes
+
+LAYOUT = Layout()
+STORE = "shared"
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[LocalCluster]:
+    with small("n1", "n2", directory__store="memory") as running:
+        yield running
+
+
+@pytest.fixture
+def cache(cluster: LocalCluster) -> Iterator[Connection]:
+    with connect(cluster.endpoint, timeout_ms=15_000, lease_ms=3_000) as connection:
+        yield connection
+
+
+def key(name: str) -> Key:
+    return Key("tests", "model", "1", LAYOUT, name, 1)
+
+
+def put(cache: Connection, name: str, node: str = "") -> Described:
+    cache.put_cache(key(name), [name.encode().ljust(4_096)], node=node)
+    return cache.describe(key(name))
+
+
+def newest(cache: Connection, *groups: Described) -> int:
+    """The highest number of all that these and the nodes were given."""
+    copies = [line.copy.revision for group in groups for line in group.copies]
+    return max(*copies, *(line.incarnation for line in cache.status().nodes))
+
+
+def knows(cache: Connection, groups: int) -> bool:
+    """Has the directory so many groups again? While it was away, the client's breaker may have
+    opened.
+    """
+    try:
+        return cache.status().groups == groups
+    except CallFailed:
+        return False
+
+
+def test_a_directory_without_a_disk_is_killed_and_every_group_is_there_again_under_new_numbers(
+    cluster: LocalCluster, cache: Connection
+) -> None:
+    names = [f"at {node} {number}" for node in ("n1", "n2", STORE) for number in range(4)]
+    groups = [put(cache, name, "n1" if STORE in name else name.split()[1]) for name in names]
+    for name in names[-4:]:
+        cache.await_settled(key(name), cache.move_cache(key(name), STORE).move)
+    before = newest(cache, *groups)
+    for _ in range(2):
+        pinned = cache.pin_cache(key(names[0]))
+        assert pinned.hold.session not in cache.lost_holds
+        cluster.kill("directory")
+        cluster.restart("directory")
+        until(
+            lambda hold=pinned.hold: hold in cache.lost_holds,
+            "the holder has heard, without a command, that it holds nothing",
+        )
+        until(lambda: knows(cache, len(names)), "nodes and the store have told what they have")
+        for name in names:
+            got: GotGroup = cache.get_cache(key(name))
+            assert bytes(got.data[0]) == name.encode().ljust(4_096)
+        late = put(cache, f"after {before}")
+        names.append(f"after {before}")
+        assert min(line.copy.revision for line in late.copies) > before
+        assert cache.pin_cache(key(names[0])).hold.session > before
+        before = newest(cache, late)
+
+
+def test_a_lost_folder_is_made_anew_from_the_nodes(
+    cluster: LocalCluster, cache: Connection, capfd: pytest.CaptureFixture[str]
+) -> None:
+    before = newest(cache, put(cache, "outlives the folder"))
+    groups = cache.status().groups
+    cluster.kill("directory")
+    shutil.rmtree(cluster.store_folder)
+    in_process(capfd, ("--config", str(cluster.config_file)))("restore", "--from-nodes")
+    cluster.restart("directory")
+    until(lambda: knows(cache, groups), "nodes and the store have told what they have")
+    with connect(cluster.endpoint) as later:  # the session of before has ended
+        assert newest(later, put(later, "made after that")) > before
+
+
+def test_no_command_writes_to_the_disk(cluster: LocalCluster, cache: Connection) -> None:
+    put(cache, "busy")
+    file = cluster.store_folder / DATA_NAME
+    until(
+        lambda: time.time_ns() - file.stat().st_mtime_ns > 10**9,
+        "the marks of new nodes are written",
+    )
+    written = file.stat().st_mtime_ns
+    for _ in range(200):
+        cache.unpin_cache(cache.pin_cache(key("busy")).hold)
+    assert file.stat().st_mtime_ns == written
+
+
+def test_the_command_line_says_where_the_records_are(
+    cluster: LocalCluster, capfd: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
+    cli = in_process(capfd, ("--config", str(cluster.config_file)))
+    assert "in-memory metadata" in cli("status").out
+    assert "nothing to back up" in cli("backup", str(tmp_path / "copy"), code=2).err
+    assert "pass --from-nodes" in cli("restore", str(tmp_path / "copy"), code=2).err
+    findings = {
+        found["what"]: found["sentence"]
+        for found in cli("doctor", "--json", code=None).data["findings"]
+    }
+    assert findings["store"].endswith("in-memory metadata")
+    assert "none is needed" in findings["backup"]

@@ -1,0 +1,194 @@
+"""From whom a node's process takes which message: orders from its directory only, requests from
+those who make them.
+"""
+
+import io
+from typing import Any
+
+import pytest
+from attrs import evolve
+
+from pinfold.core import events, orders, requests
+from pinfold.core.ids import NO_COPY, CopyId, NodeName, Peer, Reason
+from pinfold.core.node.state import Copy
+from pinfold.core.plain import INT_MAX
+from pinfold.core.reports import Condition
+from pinfold.loops.logs import SPARSE_MAX, Log, make_log
+from pinfold.loops.node import SILENCE_MS, NodeLoop
+from pinfold.processes.node import NodeProcess
+from pinfold.processes.serving import ProcessHost
+from pinfold.settings.sources import load
+from pinfold.transport.base import Counters
+from tests.support.node_harness import spec_of
+
+DIRECTORY, OWN, STRANGER = (
+    Peer("tcp://127.0.0.1:1"),
+    Peer("tcp://127.0.0.1:2"),
+    Peer("client/stranger"),
+)
+COPY = CopyId(0, 1, 0)
+
+
+class Sent(list[tuple[str, Any]]):
+    """A wire that keeps what is sent."""
+
+    address = OWN
+    ready_fds = ()
+    counters = Counters()
+    away: tuple[events.PeerUnreachable, ...] = ()
+    arrived: tuple[tuple[Peer, Any], ...] = ()
+
+    def __init__(self) -> None:
+        self.counters = Counters()
+
+    def send(self, target: str, message: Any) -> None:
+        self.append((target, message))
+
+    def unsent(self):
+        return {}
+
+    def poll(self, *_: Any) -> Any:
+        arrived, self.arrived = self.arrived, ()
+        return arrived
+
+    def unreachable(self) -> Any:
+        return self.away
+
+    def take_problems(self) -> Any:
+        return ()
+
+
+class Idle:
+    """Byte work that nobody asks for."""
+
+    def fileno(self) -> int:
+        return -1
+
+    def poll(self) -> Any:
+        return ()
+
+
+@pytest.fixture(name="wire")
+def wire_fixture() -> Sent:
+    return Sent()
+
+
+@pytest.fixture(name="loop")
+def loop_fixture(wire: Any) -> NodeLoop:
+    """Registered, as incarnation 5."""
+    process = NodeProcess(
+        load({"node.name": "n", "node.directories": DIRECTORY}).settings,
+        make_log("node", level="error"),
+    )
+    work: Any = Idle()
+    loop = process.make_loop(ProcessHost(), wire, work)
+    loop.step(events.Tick())
+    loop._take(DIRECTORY, orders.Registered(0, 1, NodeName("n"), process.boot, 5, 1_000))
+    assert loop.machine.state.links[0].registered
+    loop.turn()
+    wire.clear()
+    return loop
+
+
+def test_an_order_is_taken_from_the_directory_only(loop: NodeLoop, wire: Sent) -> None:
+    order = orders.Order(0, 1, 5, 1, orders.Free(CopyId(0, 1, 0)))
+    for source in (STRANGER, OWN, Peer("tcp://127.0.0.1:3")):
+        loop._take(source, order)
+        loop._take(source, orders.FencedOff(0, 1, 5, "another boot"))
+        loop._take(source, orders.Registered(0, 1, NodeName("n"), loop.machine.boot, 6, 1_000))
+    link = loop.machine.state.links[0]
+    assert (link.number, link.incarnation, loop.machine.state.fenced) == (0, 5, False)
+    assert loop.figures.counts["dropped"] == 9
+    loop._take(DIRECTORY, order)
+    assert loop.machine.state.links[0].number == 1
+
+
+def test_who_fetches_reads_after_everybody_else_and_little_in_a_turn(
+    loop: NodeLoop, wire: Sent, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A reader waited a second while a node was drained: all that others had asked for came
+    first.
+    """
+    copy, node, stepped = CopyId(0, 1, 0), Peer("tcp://127.0.0.1:3"), list[Any]()
+    monkeypatch.setattr(loop, "step", stepped.append)
+    loop.machine.config = evolve(loop.machine.config, fetch_bytes=1)
+    loop.machine.state.copies[copy] = Copy(copy, spec_of("a"), Condition.VERIFIED, ())
+    fetches = [requests.Read(node, str(number), copy, (0,), patient=True) for number in range(2)]
+    read = requests.Read(STRANGER, "r", copy, (0,))
+    wire.arrived = (*[(node, fetch) for fetch in fetches], (STRANGER, read))
+    loop.turn()
+    assert stepped == [read, fetches[0]]
+    assert loop.due_ms == 0
+    loop.turn()
+    assert stepped == [read, *fetches]
+
+
+def test_what_the_wire_says_of_peers_that_are_away_reaches_the_machine(
+    loop: NodeLoop, wire: Sent, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    wire.away, stepped = (events.PeerUnreachable(OWN),), []
+    monkeypatch.setattr(loop, "step", stepped.append)
+    loop.turn()
+    assert stepped[0] == wire.away[0]
+
+
+def test_a_directory_that_does_not_answer_is_named_again_and_again(
+    loop: NodeLoop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    now, said = loop.now(), io.StringIO()
+    loop.log = Log("node", stream=said)
+    monkeypatch.setattr(ProcessHost, "clock_us", lambda _: now * 1_000)
+    for _ in range(21):
+        now += SILENCE_MS // 10
+        loop.turn()
+    assert said.getvalue().count(f"node.standbys  peer={DIRECTORY} advertise={OWN}") == 2
+    loop._take(DIRECTORY, orders.HeartbeatSeen(0, 1, 5, False))
+    for _ in range(9):
+        now += SILENCE_MS // 10
+        loop.turn()
+    assert said.getvalue().count("is not responding") == 2
+    now += 10 * SILENCE_MS
+    loop.turn()
+    assert said.getvalue().count("is not responding") == 2, "it was the node that stood still"
+
+
+def test_a_disk_that_refuses_everything_does_not_fill_another_one_with_logs(loop: NodeLoop) -> None:
+    said = io.StringIO()
+    loop.log = Log("node", stream=said)
+    for job in range(1_000):
+        loop.step(events.WorkFailed(job, NO_COPY, Reason.FAILED, "Read-only file system"))
+    assert said.getvalue().count("Read-only file system") == SPARSE_MAX
+
+
+def test_nobody_asks_a_node_for_another_client(loop: NodeLoop, wire: Sent) -> None:
+    wire.arrived = ((STRANGER, requests.NodeStat(Peer("client/a"), "t")),)
+    loop.turn()
+    assert wire == []
+    wire.arrived = ((Peer("client/a"), requests.NodeStat(Peer("client/a"), "t")),)
+    loop.turn()
+    assert [target for target, _ in wire] == ["client/a"]
+
+
+@pytest.mark.parametrize("times", [INT_MAX, -1])
+def test_nobody_keeps_a_node_from_its_heartbeats(loop: NodeLoop, wire: Sent, times: int) -> None:
+    loop.machine.state.copies[COPY] = Copy(COPY, spec_of("a"), Condition.VERIFIED, ())
+    wire.arrived = tuple(
+        [(STRANGER, requests.HaveRead(STRANGER, ((COPY, told),))) for told in (3, times)]
+    )
+    loop.turn()
+    assert loop.machine.state.reads == {COPY: 3}
+    assert loop.figures.flat()["hits.DRAM"] == 3
+
+
+def test_blocks_come_from_the_node_that_was_asked(loop: NodeLoop) -> None:
+    state = loop.machine.state
+    asked: Any = type("Job", (), {"source_address": OWN})()
+    state.tokens["token"], state.jobs[NO_COPY] = NO_COPY, asked
+    blocks = requests.Blocks(NodeName("m"), "token", NO_COPY, (), (), "", (), 0, ())  # type: ignore[arg-type]
+    assert not loop._may_say(STRANGER, blocks)
+    assert loop._may_say(OWN, blocks)
+
+
+def test_a_node_whose_name_another_one_has_now_ends_with_5(loop: NodeLoop, wire: Sent) -> None:
+    wire.arrived = ((DIRECTORY, orders.FencedOff(0, 1, 5, "another boot")),)
+    assert loop.turn() == 5

@@ -1,0 +1,274 @@
+"""Operator actions on real processes and files: rollbacks, restores, key changes and a full
+disk.
+"""
+
+import os
+import resource
+import shutil
+import subprocess
+import time
+from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+import pinfold
+from pinfold.backends.base import StoreCopied, StoreFull
+from pinfold.backends.metadata.lmdb import LmdbStore
+from pinfold.backends.tier import TierIo
+from pinfold.backends.tiers import fence
+from pinfold.backends.tiers.filetier import published_name
+from pinfold.backends.tiers.remote import RemoteDirectoryStore
+from pinfold.backends.tiers.tierset import TierSet
+from pinfold.core.directory import Directory
+from pinfold.core.directory.recovery import restoration
+from pinfold.core.directory.state import FORMAT, RECORD_TYPES, DirectoryConfig
+from pinfold.core.effects import Instance, ListStore, ReleaseInstance
+from pinfold.core.ids import CopyId
+from pinfold.loops.directory import DirectoryLoop
+from pinfold.loops.logs import make_log
+from pinfold.processes.cluster import LocalCluster
+from pinfold.settings.keys import make_key, read_list
+from pinfold.testing import ChaosCluster, ClusterOptions
+from tests.support.processes import FAST, PINFOLD, in_process, small, until
+
+
+def key(name):
+    return pinfold.Key("t", "m", "1", pinfold.Layout(), str(name), 1)
+
+
+def opened(folder):
+    return LmdbStore(folder, RECORD_TYPES, owner="directory/0", versions=FORMAT)
+
+
+@pytest.fixture
+def data(tmp_path):
+    """A metadata folder, with a backup next to it."""
+    with opened(tmp_path / "disk") as store:
+        store.fence(1)
+        store.commit([("meta", "meta", Directory.blank(store.identity.store_id).meta)])
+        store.backup(tmp_path / "backup")
+    return tmp_path / "disk"
+
+
+def test_a_backup_copied_over_the_store_is_refused(data):
+    shutil.copyfile(data.parent / "backup" / "data.mdb", data / "data.mdb")
+    with pytest.raises(StoreCopied):
+        opened(data)
+
+
+def test_restore_keeps_the_symlink_and_the_owner(data, capfd):
+    link, owner, before = (
+        data.with_name("link"),
+        os.geteuid() or 65_534,
+        (data / "data.mdb").read_bytes(),
+    )
+    link.symlink_to(data)
+    os.chown(data / "data.mdb", owner, -1)
+    in_process(capfd)("restore", str(data.parent / "missing"), "--data", str(link), code=6)
+    in_process(capfd)("restore", str(data.parent / "backup"), "--data", str(link))
+    assert link.readlink() == data
+    assert {file.name: file.stat().st_uid for file in data.iterdir()} == {"data.mdb": owner}
+    assert (data.with_name("link.before-1") / "data.mdb").read_bytes() == before
+    with opened(link) as store:
+        assert store.term > restoration.beyond(1)
+
+
+def test_restore_works_on_a_mount_point(data):
+    if subprocess.run("unshare -rm true", shell=True, check=False).returncode:
+        pytest.skip("user namespaces are unavailable")
+    script = 'mount --bind disk disk && "$0" restore backup --data disk'
+    subprocess.run(
+        ["unshare", "-rm", "sh", "-c", script, PINFOLD], cwd=data.parent, check=True, timeout=60
+    )
+    assert (data / "before-1" / "data.mdb").exists()
+    with opened(data) as store:
+        assert store.term > restoration.beyond(1)
+
+
+def test_restore_continues_after_a_clock_that_ran_ahead(data, capfd):
+    cli, ahead = (
+        in_process(capfd, ("restore", "--data", str(data))),
+        restoration.beyond(int(time.time()) + 10**6),
+    )
+    with opened(data) as store:
+        store.fence(ahead)
+    assert f"--after {ahead}" in cli(code=1).err
+    cli("--after", str(ahead))
+    with opened(data) as store:
+        assert store.load()["meta"]["meta"].revision > ahead
+
+
+@pytest.mark.processes
+def test_a_node_that_returns_late_after_a_snapshot_rollback_keeps_its_groups(capfd):
+    with small() as cluster:
+        file = cluster.store_folder / "data.mdb"
+        cluster.pause("directory")
+        snapshot = file.read_bytes()
+        cluster.resume("directory")
+        with pinfold.connect(cluster.endpoint) as cache:
+            newer = cache.put_cache(key("newer"), [b"kv"], node="n2", tier=pinfold.Tier.SSD).copy
+        cluster.kill("n2")
+        cluster.kill("directory")
+        file.write_bytes(snapshot)
+        cluster.restart("directory")
+        cluster.wait_ready(["n1"])
+        with pinfold.connect(cluster.endpoint) as cache:
+            assert cache.put_cache(key("next"), [b"kv"], node="n1").copy > newer
+        cluster.start_again("n2")
+        until(
+            lambda: "StoreRegressed" in cluster.member("directory").log_file.read_text(),
+            "the rollback is detected",
+        )
+        assert cluster.member("directory").process.wait(30) == 5
+        in_process(capfd)("--config", str(cluster.config_file), "restore")
+        cluster.restart("directory")
+        cluster.wait_ready()
+        with pinfold.connect(cluster.endpoint) as cache:
+            assert [bytes(cache.get_cache(key(name)).data[0]) for name in ("newer", "next")] == [
+                b"kv",
+                b"kv",
+            ]
+
+
+def test_a_copied_local_cache_opens_even_if_its_data_is_newer_than_its_metadata(tmp_path):
+    for name, part in (("first", "directory"), ("second", "ssd")):
+        with pinfold.LocalCache("1MiB", "4MiB", tmp_path / "cache") as cache:
+            cache.put_cache(key(name), [name.encode()])
+        shutil.copytree(tmp_path / "cache" / part, tmp_path / "copy" / part)
+    time.sleep(0.6)  # each opening reserves half a second's worth of revisions
+    with pinfold.LocalCache("1MiB", "4MiB", tmp_path / "copy") as cache:
+        assert [bytes(cache.get_cache(key(name)).data[0]) for name in ("first", "second")] == [
+            b"first",
+            b"second",
+        ]
+
+
+@pytest.mark.processes
+def test_a_directory_on_a_full_disk_serves_reads_restarts_and_recovers():
+    def serves_only_reads():
+        with pinfold.connect(cluster.endpoint) as cache:
+            with pytest.raises(pinfold.CallFailed):
+                cache.put_cache(key(1), [b"kv"], timeout_ms=300)
+            assert "cannot write" in until(
+                lambda: cache.status().trouble, "status reports the disk"
+            )
+            assert bytes(cache.get_cache(key(0)).data[0]) == b"kv"
+
+    with ChaosCluster(ClusterOptions(nodes=("n1",), values=FAST)) as cluster:
+        with pinfold.connect(cluster.endpoint) as cache:
+            cache.put_cache(key(0), [b"kv"])
+        resource.prlimit(
+            cluster.member("directory").process.pid,
+            resource.RLIMIT_FSIZE,
+            (8_192, resource.RLIM_INFINITY),
+        )
+        serves_only_reads()
+        with cluster.fill_disk("directory"):
+            cluster.kill("directory")
+            cluster.restart("directory")
+            serves_only_reads()
+        cluster.wait_ready()
+        with pinfold.connect(cluster.endpoint) as cache:
+            until(lambda: not cache.status().trouble, "it recovers without a put")
+            assert cache.put_cache(key(1), [b"kv"]).created
+
+
+def test_key_commands_keep_the_owner_mode_comments_and_symlink(tmp_path, capfd):
+    cli, link, file, owner = (
+        in_process(capfd, ("keys",)),
+        tmp_path / "allowed",
+        tmp_path / "real",
+        os.geteuid() or 65_534,
+    )
+    first, second = "A" * 43, "B" * 42 + "A"
+    file.write_text(
+        f"\ufeff# engines\r\n{first}  client:a  # was client:a\r\n\r\n{second} admin # laptop\r\n"
+    )
+    link.symlink_to(file)
+    os.chown(file, owner, -1)
+    file.chmod(0o640)
+    cli("remove", "admin", "--list", str(link))
+    cli("add", first, "--role", "client:b", "--list", str(link))
+    third = cli("new", str(tmp_path), "--role", "node:n1", "--json").data["key"]
+    assert file.read_text() == f"# engines\n{first}  client:b  # was client:a\n\n{third} node:n1\n"
+    assert (file.stat().st_uid, file.stat().st_mode & 0o777) == (owner, 0o640)
+
+
+def test_concurrent_key_commands_lose_no_change(tmp_path):
+    roles = {f"node:n{number}" for number in range(16)}
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(lambda role: make_key(tmp_path, role), roles))
+    assert set(read_list(tmp_path / "allowed").values()) == roles
+
+
+@pytest.mark.processes
+def test_a_late_free_spares_an_adopted_object(capfd):
+    values = {
+        "node.dram": "8MiB",
+        "node.ssd": "0",
+        "directory.store": "memory",
+        "directory.grace": "0",
+    }
+    with LocalCluster(ClusterOptions(nodes=("n1", "n2"), values=values)) as cluster:
+        with pinfold.connect(cluster.endpoint) as cache:
+            cache.put_cache(key(0), [b"kv"], node="n2")
+            cache.move_cache(key(0), "shared")
+            until(
+                lambda: [copy.node for copy in cache.describe(key(0)).copies] == ["shared"],
+                "only the store has it",
+            )
+            cluster.pause("n1")
+            cache.evict_cache(key(0))
+            time.sleep(0.2)  # the order reaches the socket of n1
+        cluster.kill("directory")
+        cluster.restart("directory")
+        with pinfold.connect(cluster.endpoint) as cache:
+            until(lambda: cache.status().groups, "the object is adopted")
+            purge = (
+                "--endpoints",
+                cluster.endpoint,
+                "evict",
+                "--tenant",
+                "other",
+                "--timeout",
+                "1s",
+            )
+            assert "waits for an inventory from n1" in in_process(capfd)(*purge, code=1).err
+            cluster.resume("n1")
+            cluster.wait_ready()
+            assert bytes(cache.get_cache(key(0)).data[0]) == b"kv"
+            cache.evict_cache(key(0), wait=True)
+            until(
+                lambda: not list(cluster.data.glob("stores/shared/c*")),
+                "the current term can delete it",
+            )
+
+
+def test_a_deletion_in_progress_delays_the_fence(tmp_path):
+    (tmp_path / "mark").touch()
+    with fence.held(tmp_path, 0), pytest.raises(TierIo):
+        fence.advance(tmp_path, 0, 5)
+    fence.advance(tmp_path, 0, 5)
+    with pytest.raises(TierIo, match="term 5 has fenced"):
+        fence.advance(tmp_path, 0, 4)
+
+
+def test_only_earlier_terms_are_fenced(tmp_path):
+    instance = Instance(CopyId(0, 1, 0), pinfold.Tier.REMOTE_SSD, (), "shared")
+    (file := tmp_path / published_name(instance.copy)).touch()
+    steward, late = (TierSet({}, {"shared": RemoteDirectoryStore(tmp_path)}) for _ in range(2))
+    assert steward.run(ListStore(1, "shared", fence=(0, 5))).objects == (instance.copy,)
+    for term, stays in ((4, True), (5, False)):
+        late.run(ReleaseInstance(2, instance, term))
+        assert file.exists() == stays
+
+
+def test_a_term_that_cannot_be_written_leaves_nothing_to_commit(data, monkeypatch):
+    host = SimpleNamespace(clock_us=int)
+    loop = DirectoryLoop(DirectoryConfig(), host, Mock(), None, make_log("directory"))
+    with opened(data) as store:
+        monkeypatch.setattr(LmdbStore, "fence", Mock(side_effect=StoreFull("the disk is full")))
+        loop.begin(store, even_if_full=True)
+    assert (loop.why_not_ready(), loop.driver.holding) == ("the disk is full", 0)

@@ -1,0 +1,238 @@
+"""A test double of two CUDA devices, with the semantics that PyTorch documents.
+
+- The current device and each device's current stream belong to a thread.
+- Device work is queued on the current stream and runs only when that stream is awaited. Streams do
+  not order each other.
+- New device memory holds garbage. A host copy is asynchronous only with `non_blocking` and pinned
+  memory.
+- During a graph capture, querying an event fails.
+
+It does not model the caching allocator or timing. With PINFOLD_DEVICE=cuda, `make_gpu` returns the
+real device instead.
+"""
+
+import os
+import threading
+from collections import deque
+from contextlib import contextmanager
+from functools import partial
+
+import torch
+from torch.utils._pytree import tree_leaves, tree_map_only
+
+IS_REAL = os.environ.get("PINFOLD_DEVICE", "cpu").startswith("cuda")
+VIEWS = {
+    "__getitem__",
+    "view",
+    "split",
+    "detach",
+    "as_strided",
+    "permute",
+    "transpose",
+    "expand",
+    "unbind",
+}
+METADATA = {
+    "__get__",
+    "__len__",
+    "numel",
+    "stride",
+    "dim",
+    "size",
+    "is_contiguous",
+    "is_conj",
+    "is_neg",
+}
+KERNELS = {"mul", "sum", "cat"}
+IN_PLACE = {"zero_", "fill_", "add_"}
+LOCK = threading.RLock()
+
+
+def on_device(memory, device):
+    tensor = memory.as_subclass(DeviceTensor)
+    tensor.memory, tensor.place = memory, device
+    return tensor
+
+
+def garbage(tensor):
+    tensor.untyped_storage().fill_(0xA5)
+    return tensor
+
+
+class DeviceTensor(torch.Tensor):
+    is_cuda, is_cpu = True, False
+    device = property(lambda self: self.place)
+    gpu = None
+
+    @classmethod
+    def __torch_function__(cls, function, types, args=(), kwargs=None):
+        name, kwargs, gpu = function.__name__, kwargs or {}, cls.gpu
+        tensors = [each for each in tree_leaves(args) if isinstance(each, torch.Tensor)]
+        device = next(each.device for each in tensors if each.is_cuda)
+        run = partial(function, *tree_map_only(cls, lambda each: each.memory, args), **kwargs)
+        stream = gpu.current_stream(device)
+        if name in VIEWS | METADATA | {"__repr__"}:
+            return tree_map_only(torch.Tensor, lambda each: on_device(each, device), run())
+        if name == "cpu":
+            return torch.empty(args[0].shape, dtype=args[0].dtype).copy_(args[0])
+        if (
+            name.endswith("_")
+            and run.args[0].is_inference()
+            and not torch.is_inference_mode_enabled()
+        ):
+            raise RuntimeError(
+                "Inplace update to inference tensor outside InferenceMode is not allowed"
+            )
+        if name == "copy_":
+            gpu.copy(stream, *args, *run.args, **kwargs)
+            return args[0]
+        if any(each.device != device for each in tensors):
+            raise RuntimeError("Expected all tensors to be on the same device")
+        if name in IN_PLACE:
+            stream.add(run)
+            return args[0]
+        assert name in KERNELS, f"{name} is not available on the device"
+        result = garbage(run())
+        stream.add(lambda: result.copy_(run()))
+        return on_device(result, device)
+
+
+class Stream:
+    def __init__(self, gpu, device=None):
+        self.device, self.work, self.added, self.done = gpu.resolve(device), deque(), 0, 0
+
+    def add(self, work):
+        with LOCK:
+            self.work.append(work)
+            self.added += 1
+
+    def run_until(self, position):
+        with LOCK, torch.inference_mode():
+            while self.done < position:
+                self.work.popleft()()
+                self.done += 1
+
+    def synchronize(self):
+        self.run_until(self.added)
+
+
+class Event:
+    def __init__(self, gpu):
+        self.gpu, self.was_queried = gpu, False
+
+    def record(self, stream):
+        self.stream, self.position = stream, stream.added
+
+    def query(self):
+        if self.gpu.error:
+            raise RuntimeError(self.gpu.error)
+        if self.was_queried:
+            self.stream.run_until(self.position)
+        self.was_queried = True
+        return self.stream.done >= self.position
+
+
+class FakeGpu:
+    def __init__(self, monkeypatch):
+        self.bus_bytes = self.pageable_bytes = 0
+        self.error, self.is_full = "", False
+        self._thread, self._pinned = threading.local(), {}
+        self._defaults = [Stream(self, index) for index in range(2)]
+        monkeypatch.setattr(DeviceTensor, "gpu", self)
+        for name, value in {
+            "Stream": partial(Stream, self),
+            "Event": partial(Event, self),
+            "stream": self.stream,
+            "device": self.device,
+            "current_stream": self.current_stream,
+            "is_available": lambda: True,
+            "device_count": lambda: 2,
+        }.items():
+            monkeypatch.setattr(torch.cuda, name, value)
+        monkeypatch.setattr(torch, "empty", partial(self.empty, torch.empty))
+        monkeypatch.setattr(
+            torch, "zeros", lambda *args, **options: torch.empty(*args, **options).zero_()
+        )
+
+    def resolve(self, device):
+        index = device if device is None or isinstance(device, int) else torch.device(device).index
+        return torch.device("cuda", getattr(self._thread, "device", 0) if index is None else index)
+
+    def current_stream(self, device=None):
+        index = self.resolve(device).index
+        return getattr(self._thread, f"stream{index}", self._defaults[index])
+
+    @contextmanager
+    def _set(self, **values):
+        state = vars(self._thread)
+        before = dict(state)
+        state.update(values)
+        try:
+            yield
+        finally:
+            state.clear()
+            state.update(before)
+
+    def device(self, index):
+        return self._set(device=index)
+
+    def stream(self, stream):
+        return self._set(device=stream.device.index, **{f"stream{stream.device.index}": stream})
+
+    def empty(self, real, *shape, device="cpu", pin_memory=False, **options):
+        memory = garbage(real(*shape, **options))
+        if pin_memory:
+            self._pinned[memory.data_ptr()] = memory
+        if torch.device(device).type == "cpu":
+            return memory
+        if self.is_full:
+            raise torch.OutOfMemoryError("CUDA out of memory")
+        return on_device(memory, self.resolve(device))
+
+    def copy(self, stream, target, source, to, origin, non_blocking=False):
+        host = next((each for each in (target, source) if each.is_cpu), None)
+        is_pageable = host is not None and host.untyped_storage().data_ptr() not in self._pinned
+        with LOCK:
+            self.bus_bytes += to.nbytes * (target.device != source.device)
+            self.pageable_bytes += to.nbytes * is_pageable
+        stream.add(partial(to.copy_, origin.clone() if is_pageable and host is source else origin))
+        if host is not None and (not non_blocking or (is_pageable and host is target)):
+            stream.synchronize()
+
+    def delay(self):
+        """Queued work is always late."""
+
+    @contextmanager
+    def capture(self):
+        self.error = "CUDA error: operation not permitted when stream is capturing"
+        yield
+        self.error = ""
+
+
+class RealGpu:
+    """Counts the bytes of `copy_` and `cpu`, the two calls with which pinfold crosses the bus."""
+
+    def __init__(self, monkeypatch):
+        self.bus_bytes = self.pageable_bytes = 0
+        copy, cpu = torch.Tensor.copy_, torch.Tensor.cpu
+        monkeypatch.setattr(
+            torch.Tensor,
+            "copy_",
+            lambda to, source, **options: self._count(copy(to, source, **options), source),
+        )
+        monkeypatch.setattr(torch.Tensor, "cpu", lambda source: self._count(cpu(source), source))
+
+    def _count(self, target, source):
+        if target.device != source.device:
+            with LOCK:
+                self.bus_bytes += target.nbytes
+                self.pageable_bytes += sum(
+                    each.nbytes for each in (target, source) if each.is_cpu and not each.is_pinned()
+                )
+        return target
+
+    def delay(self):
+        torch.cuda._sleep(200_000_000)
+
+
+make_gpu = RealGpu if IS_REAL else FakeGpu

@@ -1,0 +1,75 @@
+"""A real etcd on free loopback ports, for tests."""
+
+import os
+import shutil
+import signal
+import subprocess
+from contextlib import closing
+
+import pytest
+
+from pinfold.backends.metadata.etcd_client import Etcd
+from pinfold.processes import local_etcd
+
+NEEDS_ETCD = [
+    pytest.mark.processes,
+    pytest.mark.skipif(not shutil.which("etcd"), reason="needs etcd: apt install etcd-server"),
+]
+
+
+class EtcdServer:
+    def __init__(self, folder, members=1, quota=2**31):
+        self.folder = folder
+        found = local_etcd.members(folder, members, quota).values()
+        self.urls = [f"http://127.0.0.1:{port}" for port, _ in found]
+        quick = ["--heartbeat-interval=10", "--election-timeout=100"] if members == 1 else []
+        self.commands = [[*command, *quick] for _, command in found]
+        self.processes, self.clients, self.options = [], [], {}
+
+    def start(self):
+        with (self.folder / "etcd.log").open("ab") as log:
+            self.processes = [
+                subprocess.Popen(
+                    [*local_etcd.UNTIL_EOF, *command],
+                    stdin=subprocess.PIPE,
+                    stderr=log,
+                    process_group=0,
+                )
+                for command in self.commands
+            ]
+        with closing(Etcd(self.urls, "/", patience_s=60, **self.options)) as etcd:
+            etcd.view(b"ready")
+        return self
+
+    def kill(self):
+        while self.processes:
+            process = self.processes.pop()
+            os.killpg(process.pid, signal.SIGKILL)
+            process.communicate()
+
+    def client(self, prefix="", **options):
+        self.clients.append(
+            Etcd(
+                self.urls,
+                prefix or os.urandom(8).hex(),
+                **{"patience_s": 60} | self.options | options,
+            )
+        )
+        return self.clients[-1]
+
+    def ctl(self, *arguments):
+        if not shutil.which("etcdctl"):
+            pytest.skip("needs etcdctl: apt install etcd-client")
+        command = [
+            "etcdctl",
+            f"--endpoints={self.urls[0]}",
+            "--command-timeout=60s",
+            "--dial-timeout=60s",
+            *arguments,
+        ]
+        subprocess.run(command, check=True, capture_output=True, env={"PATH": os.environ["PATH"]})
+
+    __enter__ = start
+
+    def __exit__(self, *error):
+        self.kill()

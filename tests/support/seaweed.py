@@ -1,0 +1,117 @@
+"""A real S3 server, SeaweedFS, on loopback with dummy keys and without telemetry."""
+
+import json
+import os
+import socket
+import subprocess
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from urllib.request import ProxyHandler, Request, build_opener
+
+import pytest
+
+from tests.support.processes import until
+
+BUCKET = "cache"
+fetch = build_opener(ProxyHandler({})).open
+
+
+@contextmanager
+def environment(endpoint):
+    """Without these variables, obstore would contact AWS and the instance metadata service."""
+    with pytest.MonkeyPatch.context() as patch:
+        for name in [
+            name
+            for name in os.environ
+            if name.startswith("AWS_") or name.lower().endswith("_proxy")
+        ]:
+            patch.delenv(name)
+        for name in ("AWS_ENDPOINT_URL", "AWS_METADATA_ENDPOINT"):
+            patch.setenv(name, endpoint)
+        for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
+            patch.setenv(name, "dummy")
+        yield
+
+
+@contextmanager
+def seaweed(folder):
+    """Yields the server's process once BUCKET is writable."""
+    from obstore.exceptions import BaseError
+    from obstore.store import S3Store
+
+    with ExitStack() as stack:
+        names = [
+            f"{part}.port{kind}"
+            for part in ("master", "volume", "filer", "s3")
+            for kind in ("", ".grpc")
+        ]
+        ports = {
+            name: stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1]
+            for name in names
+        }
+    user = {
+        "name": "test",
+        "credentials": [{"accessKey": "dummy", "secretKey": "dummy"}],
+        "actions": ["Read", "Write", "List"],
+    }
+    (folder / "keys.json").write_text(json.dumps({"identities": [user]}))
+    command = [
+        "weed",
+        "server",
+        f"-dir={folder}",
+        "-ip=127.0.0.1",
+        "-ip.bind=127.0.0.1",
+        "-s3.ip.bind=127.0.0.1",
+        "-master.peers=none",
+        "-master.telemetry=false",
+        "-master.volumeSizeLimitMB=256",
+        "-volume.max=30",
+        "-volume.minFreeSpace=0",
+        "-s3",
+        "-s3.port.iceberg=0",
+        "-s3.config=keys.json",
+        "-s3.localSocket=s3.sock",
+        "-filer.localSocket=filer.sock",
+        *(f"-{name}={port}" for name, port in ports.items()),
+    ]
+
+    def succeeds(call):
+        assert server.poll() is None, (folder / "log").read_text()[-2_000:]
+        with suppress(OSError, BaseError):
+            call()
+            return True
+
+    with (
+        environment(f"http://127.0.0.1:{ports['s3.port']}"),
+        (folder / "log").open("w") as log,
+        subprocess.Popen(command, cwd=folder, stdout=log, stderr=log) as server,
+    ):
+        try:
+            until(
+                lambda: succeeds(
+                    lambda: fetch(f"{os.environ['AWS_ENDPOINT_URL']}/status", timeout=30).close()
+                ),
+                "it is up",
+                90,
+            )
+            create = Request(
+                f"http://127.0.0.1:{ports['filer.port']}/buckets/{BUCKET}/", method="POST"
+            )
+            fetch(create, timeout=30).close()
+            raw = S3Store(
+                BUCKET, client_options={"allow_http": True}, retry_config={"max_retries": 0}
+            )
+            until(
+                lambda: succeeds(lambda: raw.put("first", bytes(1 << 20))),
+                "the bucket is writable",
+                120,
+            )
+            for number in range(3):  # an early write waits 15 s for new volumes
+                raw.put(f"warm/{number}", b"x")
+            yield server
+        finally:
+            server.kill()
+            for name in names[1::2]:
+                Path(f"/tmp/seaweedfs-{name.partition('.')[0]}-grpc-{ports[name]}.sock").unlink(
+                    missing_ok=True
+                )

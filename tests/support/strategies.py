@@ -1,0 +1,50 @@
+"""Strategies made from types, so that a new message or record is tested without a word."""
+
+from collections.abc import Callable, Sequence
+from enum import IntEnum
+from types import UnionType
+from typing import Any, Union, get_args, get_origin, get_type_hints
+
+from hypothesis import strategies as st
+
+from pinfold.core.plain import INT_MAX, fields_of
+
+
+def any_value(
+    hint: Any, known: Callable[[Any], Sequence[Any]] = lambda _: ()
+) -> st.SearchStrategy[Any]:
+    """Values of a type, payloads left out.
+
+    `known`: those of a type that mean something, which then come more often.
+    """
+    found = known(hint)
+    value = _any_value(hint, known)
+    return st.one_of(st.sampled_from(found), st.sampled_from(found), value) if found else value
+
+
+def _any_value(hint: Any, known: Callable[[Any], Sequence[Any]]) -> st.SearchStrategy[Any]:
+    while hasattr(hint, "__supertype__"):
+        hint = hint.__supertype__
+    plain: dict[Any, st.SearchStrategy[Any]] = {
+        int: st.integers(-INT_MAX, INT_MAX),
+        str: st.text(max_size=8),
+        bytes: st.binary(max_size=20),
+        bool: st.booleans(),
+        float: st.floats(allow_nan=False),
+        type(None): st.none(),
+    }
+    if hint in plain:
+        return plain[hint]
+    if get_origin(hint) in (Union, UnionType):
+        return st.one_of([any_value(member, known) for member in get_args(hint)])
+    if isinstance(hint, type) and issubclass(hint, IntEnum):
+        return st.sampled_from(list(hint))
+    if isinstance(hint, type) and issubclass(hint, tuple):
+        return st.builds(hint, *[any_value(part, known) for part in get_type_hints(hint).values()])
+    if get_origin(hint) is tuple:
+        parts = get_args(hint)
+        if parts[1:] == (...,):
+            return st.lists(any_value(parts[0], known), max_size=3).map(tuple)
+        return st.tuples(*[any_value(part, known) for part in parts])
+    fields = {name.lstrip("_"): any_value(part, known) for name, part in fields_of(hint)}
+    return st.builds(hint, **fields)

@@ -1,0 +1,264 @@
+"""Who goes the short way between processes on one machine, and who does not: then ZeroMQ carries
+on.
+"""
+
+import errno
+import socket
+import time
+from collections.abc import Callable
+from contextlib import ExitStack
+from typing import Any
+
+import pytest
+import zmq
+
+from pinfold.core.ids import Peer
+from pinfold.transport import direct
+from pinfold.transport.base import CannotBind
+from pinfold.transport.codec import encode
+from pinfold.transport.envelope import Hello
+from pinfold.transport.links import LinkState
+from pinfold.transport.zmq import ClientWire, ServerWire
+from tests.support.zmq_harness import (
+    FAST,
+    WAIT_S,
+    arrived,
+    blocks,
+    client_fixture,  # noqa: F401
+    let_go,
+    run,
+    server_fixture,  # noqa: F401
+    stat,
+    wires_fixture,  # noqa: F401
+)
+
+
+@pytest.mark.parametrize("wires", ["near"], indirect=True)
+def test_whoever_uses_another_address_is_not_led_around_what_stands_there(
+    wires: Callable[..., Any],
+) -> None:
+    """A proxy that injects faults, a tunnel: it was put there to be gone through."""
+    server, client, other = (
+        wires(ServerWire),
+        wires(ClientWire, "client/a"),
+        wires(ClientWire, "client/b"),
+    )
+    behind = server.address.replace("127.0.0.1", "localhost")
+    client.send(server.address, stat(1))
+    other.send(behind, stat(2))
+    run(client, other, server, until=arrived(2))
+    (straight, _), (around, _) = client._links[server.address], other._links[Peer(behind)]
+    assert straight.near is not None
+    assert around.near is None
+
+
+def no_more(*_: Any) -> Any:
+    raise OSError(errno.EMFILE, "too many open files")
+
+
+def test_a_client_without_a_descriptor_goes_the_long_way(
+    server: ServerWire, client: ClientWire, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(direct.socket, "socket", no_more)
+    client.send(server.address, stat(1))
+    assert run(client, server, until=arrived(1)) == [("client/a", stat(1))]
+
+
+def test_a_server_without_a_descriptor_sends_everybody_the_long_way(
+    server: ServerWire, client: ClientWire
+) -> None:
+    """And it does not turn in circles over who waits at its door."""
+
+    class Full:
+        def __init__(self, listener: Any) -> None:
+            self.listener, self.tried = listener, 0
+
+        def __getattr__(self, name: str) -> Any:
+            return getattr(self.listener, name)
+
+        def accept(self) -> Any:
+            self.tried += 1
+            no_more()
+
+    server._listener = full = Full(server._listener)  # type: ignore[assignment]
+    end = time.monotonic() + WAIT_S
+    got: list[Any] = []
+    while not got:
+        assert time.monotonic() < end, "what goes the short way is never read"
+        client.send(server.address, stat(1))
+        client.poll(2)
+        got = server.poll(2)
+    assert full.tried <= 1
+
+
+@pytest.mark.parametrize("wires", ["far"], indirect=True)
+@pytest.mark.parametrize("wall", ["refuses", "swallows"])
+def test_where_only_zeromq_s_port_is_open_all_goes_there_and_nothing_is_lost(
+    wires: Callable[..., Any], wall: str
+) -> None:
+    server = wires(ServerWire)
+    assert server._plain is not None
+    server._selector.forget(server._plain.fileno())
+    client = wires(ClientWire, "client/a")
+    with ExitStack() as stack:
+        if wall == "refuses":
+            server._plain.close()
+        else:  # nobody accepts, and the kernel has no room for more who wait
+            server._plain.listen(0)
+            for _ in range(4):
+                waiting = stack.enter_context(socket.socket())
+                waiting.setblocking(False)
+                waiting.connect_ex(server._plain.getsockname())
+        for number in range(5):
+            client.send(server.address, blocks(number, bytes(1 << 20)))
+        assert [message.token for _, message in run(client, server, until=arrived(5))] == [
+            str(number) for number in range(5)
+        ]
+    assert not client.unreachable()
+    ((link, _),) = client._links.values()
+    assert link.near is None
+
+
+@pytest.mark.parametrize("wires", ["far"], indirect=True)
+def test_a_server_that_comes_back_without_a_wall_is_reached_past_zeromq(
+    wires: Callable[..., Any],
+) -> None:
+    server, client = wires(ServerWire), wires(ClientWire, "client/a")
+    assert server._plain is not None
+    server._selector.forget(server._plain.fileno())
+    server._plain.close()
+    client.send(server.address, stat(1))
+    run(client, server, until=arrived(1))
+    ((link, dealer),) = client._links.values()
+    assert link.near is None
+    dealer.host = "192.0.2.1"  # where its name led before
+    server.close()
+    run(client, until=lambda _: link.state is LinkState.DOWN)
+    server = wires(ServerWire, server.address)
+    run(client, server, until=lambda _: link.state is LinkState.UP)
+    assert link.near is not None
+    assert dealer.host == "127.0.0.1"
+
+
+def test_a_caller_may_change_its_blocks_as_soon_as_they_were_taken(
+    server: ServerWire, client: ClientWire
+) -> None:
+    """What the kernel has no room for is copied."""
+    client.send(server.address, stat())
+    run(client, server, until=arrived(1))
+    lent = [bytearray(b"a" * (8 << 20)) for _ in range(3)]
+    client.send(server.address, blocks(1, *lent))
+    for block in lent:
+        block[:] = b"b" * len(block)
+    ((_, message),) = run(client, server, until=arrived(1))
+    assert [set(bytes(block)) for block in message.data] == [{ord("a")}] * 3
+
+
+class Cut:
+    """A socket behind a firewall that has begun to swallow all: what is sent goes nowhere, and the
+    kernel repeats it in vain.
+    """
+
+    def __init__(self, there: socket.socket) -> None:
+        self.there = there
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.there, name)
+
+    def sendmsg(self, parts: list[Any]) -> int:
+        return sum(map(len, parts))
+
+    def recv(self, size: int) -> bytes:
+        raise BlockingIOError
+
+    def getsockopt(self, level: int, option: int, size: int = 0) -> bytes:
+        assert option == socket.TCP_INFO
+        return bytes((1, 4, 2, 0))
+
+
+@pytest.mark.parametrize("wires", ["far"], indirect=True)
+def test_when_a_wall_rises_in_the_middle_both_ends_go_on_by_zeromq(
+    wires: Callable[..., Any],
+) -> None:
+    """A firewall is closed, or has forgotten a connection that was silent for long.
+
+    Greetings still pass it.
+    """
+    server, client = wires(ServerWire), wires(ClientWire, "client/a")
+    client.send(server.address, stat(1))
+    run(client, server, until=arrived(1))
+    ((link, _),), (seat,) = client._links.values(), server._seats.all()
+    old = seat.near
+    assert link.near is not None
+    assert old is not None
+    link.near.socket, old.socket = Cut(link.near.socket), Cut(old.socket)  # type: ignore[assignment]
+    client.send(server.address, stat(2))
+    run(client, server, until=lambda _: client.unreachable())
+    client.send(server.address, stat(3))
+    assert run(client, server, until=arrived(1)) == [("client/a", stat(3))]
+    server.send("client/a", let_go(1))
+    assert run(client, server, until=arrived(1)) == [(server.address, let_go(1))]
+    assert seat.near is not old
+
+
+@pytest.mark.parametrize("wires", ["near"], indirect=True)
+def test_who_greets_anew_on_the_short_way_is_parted_from_it_once(
+    server: ServerWire, client: ClientWire
+) -> None:
+    client.send(server.address, stat())
+    run(client, server, until=arrived(1))
+    pipe = client._links[server.address][0].near
+    assert pipe is not None
+    pipe.send(bytes(encode(Hello(client.name, "another"), client.name)[0]))
+    run(client, server, until=lambda _: pipe.over)
+    client.send(server.address, stat(1))
+    assert run(client, server, until=arrived(1)) == [(client.name, stat(1))]
+
+
+def is_open(port: int) -> bool:
+    with socket.socket() as caller:
+        return caller.connect_ex(("127.0.0.1", port)) == 0
+
+
+def test_a_connection_on_which_nothing_comes_back_is_given_up_for_a_new_one(
+    wires: Callable[..., Any],
+) -> None:
+    """After a cut of a minute, TCP would try the old one again in a minute."""
+    client = wires(ClientWire, "client/a", limits=FAST)
+    with zmq.Context() as context, context.socket(zmq.ROUTER) as mute:
+        mute.setsockopt(zmq.LINGER, 0)
+        port = mute.bind_to_random_port("tcp://127.0.0.1")
+        address = f"tcp://127.0.0.1:{port}"
+        client.send(address, stat(1))
+        run(client, until=lambda _: client.unreachable())
+        mute.unbind(address)  # what is connected stays so
+        while is_open(port):
+            time.sleep(0.01)
+        server = wires(ServerWire, address)
+        got: list[Any] = []
+        while not got:  # a machine that stands still for half a second loses this connection, too
+            client.send(address, stat(2))
+            client.poll(10)
+            got += server.poll(10)
+        assert got[0] == ("client/a", stat(2))
+
+
+@pytest.mark.parametrize("wires", ["far", "walled"], indirect=True)
+def test_ipv6_goes_both_ways(wires: Callable[..., Any], client: ClientWire) -> None:
+    """An address in brackets.
+
+    ZeroMQ has to be told, and the port beside it has to listen there as well.
+    """
+    try:
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+    except OSError:
+        pytest.skip("this machine has no IPv6")
+    server = wires(ServerWire, "tcp://[::1]:0")
+    client.send(server.address, stat(1))
+    assert run(client, server, until=arrived(1)) == [("client/a", stat(1))]
+    server.send("client/a", let_go(1))
+    assert run(client, server, until=arrived(1)) == [(server.address, let_go(1))]
+    pipe = client._links[server.address][0].near
+    assert pipe is None or pipe.socket.family == socket.AF_INET6
+    with pytest.raises(CannotBind, match="--advertise"):
+        ServerWire("tcp://[::]:0")

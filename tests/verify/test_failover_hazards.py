@@ -1,0 +1,101 @@
+"""Simulator faults, scheduled so that each meets a hazard of failover (specs/failure_model.md)."""
+
+import pytest
+
+from pinfold.core.commands import Locate
+from pinfold.verify.simulator import actions, fault_actions
+from pinfold.verify.simulator.config import DIRECTORY, Shape
+from pinfold.verify.simulator.model import CLIENTS, SPECS, Run
+from pinfold.verify.simulator.quiescence import finish
+
+GROUP = SPECS[0].group
+LONG = len(actions.LENGTHS) - 1
+
+
+def with_a_group(**shape):
+    run = Run(Shape(**shape))
+    run.start()
+    actions.put(run, client=0, group=0, place=1, flag=0, timeout=3)
+    actions.wait(run, 300)
+    return run, run.world
+
+
+def test_a_leader_deposed_after_a_failed_commit_claims_no_term():
+    run, world = with_a_group()
+    old = world.members[DIRECTORY]
+    fault_actions.store_is_full(run, 3)
+    actions.put(run, client=0, group=1, place=1, flag=0, timeout=3)
+    actions.wait(run, 300)
+    assert not old.loop.begun
+    fault_actions.depose(run, LONG)
+    world.pause(old)
+    actions.wait(run, 1_000)
+    world.resume(old)
+    actions.wait(run, 100)
+    assert world.store.term == world.directory.state.meta.term
+    assert not world.lives(old)
+    finish(run)
+
+
+def test_a_deposed_leader_answers_no_query():
+    run, world = with_a_group()
+    fault_actions.depose(run, LONG)
+    responses = []
+    world.wire.port("reader")
+    world.on_message["reader"] = responses.append
+    for member in (world.deposed, world.members[DIRECTORY]):
+        member.inbox.append(("reader", Locate("reader", "token", (GROUP,))))
+    actions.wait(run, 100)
+    assert [response.term for response in responses] == [2]
+    finish(run)
+
+
+def test_a_deposed_leader_that_trusts_its_lease_ends_no_newer_session():
+    run, world = with_a_group()
+    world.store.leased_term = world.store.term
+    fault_actions.depose(run, LONG)
+    old, world.deposed = world.deposed, None  # unreachable while the session opens
+    actions.ref(run, client=1, group=0)
+    actions.advance(run, 10)
+    world.deposed = old
+    for _ in range(12):
+        actions.ref(run, client=1, group=0)
+        actions.advance(run, 1)
+    assert world.lives(old)
+    assert world.counts.by_name["words of a deposed directory"]
+    actions.wait(run, 1_000)
+    client = world.members[CLIENTS[1]].machine.state
+    assert (len(client.holds), client.lost_holds) == (13, ())
+    finish(run)
+
+
+@pytest.mark.parametrize("kind", [1, 2], ids=["from nodes", "from a backup"])
+def test_restored_metadata_repeats_no_term(kind):
+    run, world = with_a_group()
+    fault_actions.metadata_lost(run, 0, 0)
+    for _ in range(2):
+        fault_actions.depose(run, 0)
+        actions.wait(run, 300)
+    term = world.store.term
+    fault_actions.metadata_lost(run, kind, 0)
+    actions.wait(run, 300)
+    assert world.store.term > term
+    finish(run)
+
+
+def test_a_deletion_ordered_before_a_rebuild_spares_the_adopted_object():
+    run, world = with_a_group(memory=True)
+    actions.move(run, client=0, group=0, goal=2, flag=0)
+    actions.wait(run, 500)
+    [copy] = world.directory.state.copies[GROUP]
+    world.pause(actions.process_of(run, 0))
+    actions.evict(run, client=0, group=0, flag=0)
+    actions.wait(run, 150)
+    fault_actions.crash_directory(run, which=2, length=0)
+    actions.wait(run, 2_000)
+    assert copy.id in world.directory.state.group_of
+    world.resume(actions.process_of(run, 0))
+    actions.wait(run, 300)
+    assert world.remote.bytes_of(copy.id)
+    assert world.counts.by_name["late deletions fenced"]
+    finish(run)

@@ -1,0 +1,85 @@
+"""A failing simulation can be found, read and replayed, also with a user's own faults."""
+
+import re
+import shlex
+from pathlib import Path
+
+import pytest
+
+from pinfold.cli import main
+from pinfold.core.errors import InvariantViolation
+from pinfold.verify import simulator
+
+FATAL = """
+from pinfold.core.errors import InvariantViolation
+
+def meteor(run, group, length):
+    if group == 2:
+        raise InvariantViolation("COPY-2", "hit")
+
+FAULTS = {meteor: 30}
+"""
+
+
+@pytest.fixture
+def pinfold(capsys):
+    def run(*words):
+        try:
+            code = main(list(map(str, words)))
+        except SystemExit as stop:
+            code = stop.code
+        return code, "".join(capsys.readouterr())
+
+    return run
+
+
+@pytest.fixture
+def faults(tmp_path):
+    file = tmp_path / "my faults.py"
+    file.write_text(FATAL)
+    return file
+
+
+def test_a_failure_is_found_shrunk_and_replayed(pinfold, faults, tmp_path):
+    file = tmp_path / "failure.txt"
+    search = ("--minutes", 5, "--stop-at-first", "--shrink", "--scenario", file)
+    code, text = pinfold("simulate", "--profile", "calm", "--faults", faults, *search)
+    assert code == 12
+    assert re.findall(r"^ +\d+\. (.*) length=\d+ms$", text, re.MULTILINE) == ["meteor group=g2"]
+    assert "1 runs" in text
+    assert "faults: meteor 1" in text
+    assert pinfold(*shlex.split(re.search("REPRODUCE: pinfold (.*)", text)[1]))[0] == 12
+    with pytest.raises(InvariantViolation, match="hit"):
+        simulator.replay(file)
+    faults.write_text(FATAL.replace("== 2", "< 0"))
+    simulator.replay(file)
+
+
+def test_time_limits_end_the_search_and_the_shrinking(faults):
+    plan = simulator.plan(0, profile="calm", faults=faults, shrink_seconds=0)
+    [outcome] = simulator.run_all([plan] * 3, seconds=0)
+    assert len(simulator.run_plan(plan, shorten=True).steps) == outcome.actions > 1
+
+
+def test_the_documented_fault_runs(faults):
+    page = (Path(__file__).parents[2] / "specs/simulator.md").read_text()
+    faults.write_text(re.search("```python\n(.*?)```", page, re.DOTALL)[1])
+    outcome = simulator.run_plan(simulator.plan(0, profile="calm", steps=40, faults=faults))
+    assert (outcome.verdict, outcome.faults["rack_power_loss"] > 0) == ("fine", True)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "message"),
+    [
+        ("FAULTS", "F", "must define FAULTS"),
+        ("30", "0", "weight"),
+        ("length", "size", "among"),
+        ("meteor", "put", "is taken"),
+        ("def ", "", "SyntaxError"),
+    ],
+)
+def test_an_invalid_file_is_a_usage_error(pinfold, faults, old, new, message):
+    faults.write_text(FATAL.replace(old, new))
+    code, text = pinfold("simulate", "--seed", 0, "--faults", faults)
+    assert code == 2
+    assert message in text

@@ -1,0 +1,51 @@
+"""The service check of `soak --faults`."""
+
+import pytest
+
+from pinfold.cli import main
+from pinfold.core.errors import Refusal
+from pinfold.workloads.availability import Call, score
+from pinfold.workloads.calls import Outcome
+from pinfold.workloads.demo import JobOptions
+from pinfold.workloads.fault_soak import SCENARIOS, FaultSoak, parse_kinds
+
+
+def calls(count, operation="get", needs="n1", ns=100, failed=False):
+    return [
+        Call(operation, needs, Outcome(None, Refusal("Unreachable") if failed else None, True, ns))
+    ] * count
+
+
+@pytest.mark.parametrize(
+    ("seen", "problems"),
+    [
+        (
+            calls(99, ns=200) + calls(1, failed=True) + calls(500, needs="n2", ns=900, failed=True),
+            [],
+        ),
+        (calls(98) + calls(2, failed=True), ["only 98 of 100 calls to healthy parts succeeded"]),
+        (calls(100) + calls(5, "put", ns=210), ["median put latency rose 2.1 times"]),
+        ([], ["only 0 of 0 calls to healthy parts succeeded"]),
+    ],
+)
+def test_only_calls_to_healthy_parts_are_scored(seen, problems):
+    service = score(seen, calls(9) + calls(9, "put"), ["n2"])
+    assert service.problems() == problems
+    assert service.problems("n2") == [*problems, "status does not name n2"]
+
+
+def test_fault_kinds(capsys):
+    assert parse_kinds("ALL") == list(SCENARIOS)
+    assert parse_kinds("Kill, slow_dns,kill") == ["kill", "slow-dns"]
+    assert main(["soak", "--faults", "flood"]) == 2
+    assert "unknown fault 'flood'" in capsys.readouterr().err
+
+
+@pytest.mark.nightly
+@pytest.mark.processes
+def test_soak_with_a_hung_store():
+    report = FaultSoak(JobOptions("soak", minutes=0.1), print, ["hung-store"]).run()
+    # Timing needs a quiet host.
+    assert [problem for problem in report.problems if "latency rose" not in problem] == []
+    assert "shared" in report.service[0]["named"]
+    assert report.evictions > 0

@@ -1,0 +1,216 @@
+"""Usefulness as a property: a full cluster with default settings gives about the usable hits of one
+ideal LRU cache.
+"""
+
+from itertools import count, islice
+from random import Random
+
+import pytest
+
+from pinfold.core import commands as c
+from pinfold.core.client.calls import Do
+from pinfold.core.directory.state import StoreSpec
+from pinfold.workloads.cache_model import exact_lru
+from pinfold.workloads.hit_rate import ENGINE, EngineCluster
+
+FOUR = dict.fromkeys(("n1", "n2", "n3", "n4"), 100)
+HEAD = ["system 0", "system 1", "system 2"]
+
+
+def prompt(name, length=8):
+    return [f"{name}/{at}" for at in range(length)]
+
+
+def conversations(head=(), active=24):
+    """An endless stream in which each conversation grows by three chunks per turn, for four
+    turns.
+    """
+    chance, names = Random(1), count(active)
+    turns = [[name, 0] for name in range(active)]
+    while True:
+        one = chance.choice(turns)
+        one[:] = (next(names), 1) if one[1] == 4 else (one[0], one[1] + 1)
+        yield [*head, *prompt(one[0], 3 * one[1])]
+
+
+def served(cluster, stream, requests):
+    chains = list(islice(stream, requests))
+    return chains, sum(map(cluster.serve, chains))
+
+
+def ideal(before, chains, capacity):
+    return sum(list(exact_lru(before + chains, capacity))[len(before) :])
+
+
+def lose_node(cluster):
+    cluster.crash_node("n1")
+    del cluster.capacities["n1"]
+
+
+def restart_directory(cluster):
+    cluster.advance(1_000)
+    cluster.crash_directory()
+    cluster.start_directory()
+
+
+def drain(cluster):
+    cluster.call(ENGINE, Do(c.Drain("n1")))
+    cluster.advance(2_000)
+    assert "n1" not in cluster.state.copies_at
+    del cluster.capacities["n1"]
+
+
+def add_small_node(cluster):
+    cluster.capacities["n5"] = 20
+    cluster.start_node("n5")
+
+
+def shrink_node(cluster):
+    cluster.capacities["n1"] = 40
+    cluster.restart_node("n1")
+
+
+def partition_node(cluster):
+    member = cluster.members.pop("node/n1")
+    cluster.advance(5_000)
+    assert not cluster.state.nodes["n1"].alive
+    cluster.members["node/n1"] = member
+
+
+EVENTS = {  # the event, and the share of the ideal hits that the requests right after it must reach
+    "lost node": (lose_node, 0.8),
+    "restarted node": (lambda cluster: cluster.restart_node("n1"), 0.8),
+    "smaller node": (shrink_node, 0.8),
+    "partitioned node": (partition_node, 0.95),
+    "restarted directory": (restart_directory, 0.95),
+    "drain": (drain, 0.95),
+    "added node": (add_small_node, 0.95),
+}
+
+
+@pytest.mark.parametrize("name", EVENTS)
+def test_usable_hits_stay_near_an_ideal_lru(name):
+    event, share = EVENTS[name]
+    cluster, stream = EngineCluster(FOUR), conversations(HEAD)
+    before, hits = served(cluster, stream, 200)
+    assert cluster.state.counters["evictions"] > 100
+    assert hits >= 0.95 * ideal([], before, 400)
+    event(cluster)
+    cluster.advance(8_000)
+    for requests, least in ((40, share), (120, 0.95)):
+        chains, hits = served(cluster, stream, requests)
+        assert hits >= least * ideal(before, chains, sum(cluster.capacities.values()))
+        before += chains
+    assert cluster.failed_stores == cluster.state.counters.get("refused_NoSpace", 0) == 0
+    cluster.check()
+
+
+@pytest.mark.parametrize("head", [(), HEAD], ids=["distinct", "common head"])
+def test_losing_one_node_of_four_costs_about_a_quarter(head):
+    cluster = EngineCluster(FOUR)
+    chains = {
+        chain[len(head)]: chain for chain in served(cluster, conversations(head), 300)[0]
+    }.values()
+    left = [
+        sum(max(0, cluster.usable(chain, lost) - len(head)) for chain in chains)
+        for lost in ("", *FOUR)
+    ]
+    assert left[0] >= 380, "nearly everything that takes space is usable"
+    assert min(left[1:]) >= 0.65 * left[0]
+
+
+@pytest.mark.parametrize(
+    "sizes", [(320, 40), (192, 96, 48, 24), (250, *[10] * 11)], ids=["8:1", "8:4:2:1", "12 nodes"]
+)
+def test_unequal_nodes_evict_at_the_same_age(sizes):
+    cluster = EngineCluster({f"n{at}": size for at, size in enumerate(sizes)})
+    chains, _ = served(cluster, map(prompt, count()), 100)
+    assert sum(map(cluster.usable, chains[-45:])) >= 0.9 * 360
+
+
+def test_a_common_head_does_not_pull_prompts_to_its_node():
+    cluster = EngineCluster(FOUR)
+    served(cluster, (HEAD + prompt(name, 4) for name in count()), 24)
+    assert max(cluster.state.used.values()) <= 30
+
+
+def test_a_busy_writer_prefers_its_host_but_uses_the_whole_cluster():
+    cluster, stream = EngineCluster(FOUR, host="n3"), map(prompt, count())
+    served(cluster, stream, 10)
+    assert cluster.state.used == {"n3": 80}
+    chains, _ = served(cluster, stream, 100)
+    assert sum(map(cluster.usable, chains[-50:])) >= 0.9 * 400
+
+
+@pytest.mark.parametrize("step", [7, 256])
+def test_a_prompt_larger_than_a_node_fits_into_a_full_cluster(step):
+    cluster = EngineCluster(FOUR)
+    served(cluster, map(prompt, count()), 55)
+    cluster.serve(prompt("long", 330), step=step)
+    cluster.advance(2_000)
+    assert cluster.usable(prompt("long", 330)) == 330
+
+
+@pytest.mark.parametrize("step", [8, 256])
+def test_a_prompt_larger_than_the_cache_keeps_its_head(step):
+    cluster = EngineCluster({"n1": 100})
+    cluster.serve(prompt("long", 300), step=step)
+    assert cluster.usable(prompt("long", 300)) >= 80
+
+
+LIMITS = {
+    "capacity": ({"n1": 400}, {}, {}),
+    "quota": ({"n1": 2_000}, {"quotas": (("*", 400),)}, {}),
+    "groups_max": ({"n1": 2_000}, {"groups_max": 400}, {}),
+    "copies_max": ({"n1": 2_000}, {}, {"copies_max": 400}),
+}
+
+
+@pytest.mark.parametrize("limit", LIMITS)
+def test_every_limit_evicts_a_long_chain_from_its_tail(limit):
+    nodes, settings, node_settings = LIMITS[limit]
+    cluster = EngineCluster(nodes, **settings)
+    cluster.node_settings = node_settings
+    cluster.restart_node("n1")
+    cluster.advance(5_000)
+    old, new = prompt("old", 300), prompt("new", 200)
+    cluster.serve(old, step=32)
+    cluster.serve(new, step=32)
+    assert (cluster.usable(new), cluster.failed_stores) == (200, 0)
+    assert 180 <= cluster.usable(old) == sum(map(bool, cluster.nodes_of(old))) <= 200
+
+
+@pytest.mark.parametrize("event", [drain, restart_directory])
+def test_hot_prompts_outlive_newer_cold_ones(event):
+    cluster, stream = EngineCluster(FOUR), map(prompt, count())
+    hot = served(cluster, stream, 48)[0][:12]
+    assert sum(map(cluster.serve, hot)) == 96
+    event(cluster)
+    cluster.advance(2_000)
+    served(cluster, stream, 15)
+    assert sum(map(cluster.usable, hot)) == 96
+
+
+def test_a_shared_store_takes_the_overflow_of_whole_chains():
+    cluster = EngineCluster({"n1": 100}, stores=(StoreSpec("s1", 1_000),), spill=True)
+    chains = [prompt(name) for name in range(40)]
+    for chain in chains:
+        cluster.serve(chain)
+        cluster.advance(5)
+    assert sum(map(cluster.usable, chains)) == 320
+    assert cluster.nodes_of(chains[0]) == [{"s1"}] * 8
+    assert "puts_deferred" not in cluster.state.counters
+
+
+def test_priority_ranks_a_tenants_own_groups_and_takes_nothing_from_others():
+    cluster = EngineCluster({"n1": 120})
+    cluster.serve(prompt("important"), priority=1)
+    for name in range(20):
+        cluster.serve(prompt(name))
+        cluster.serve(prompt(name), tenant="greedy", priority=1_000)
+    assert cluster.usable(prompt("important")) == 8
+    assert (
+        48
+        <= sum(group.spec.key.tenant == "greedy" for group in cluster.state.groups.values())
+        <= 64
+    )

@@ -1,0 +1,65 @@
+"""`pinfold plan` on traces whose hit rates can be counted by hand."""
+
+import json
+
+import pytest
+
+from pinfold.cli.root import run
+
+
+@pytest.fixture
+def trace(tmp_path):
+    """Four prompts, each requested five times in turn: two chunks of 256 tokens and a partial one,
+    in 16-token blocks.
+    """
+    path = tmp_path / "trace.jsonl"
+    prompts = [{"input_length": 760, "hash_ids": [100 + number, *range(47)]} for number in range(4)]
+    path.write_text("".join(json.dumps(prompt) + "\n" for prompt in prompts * 5))
+    return str(path)
+
+
+@pytest.mark.parametrize("parallel_from", [1, 1_000])
+def test_hit_rates_by_capacity(trace, capsys, monkeypatch, parallel_from):
+    monkeypatch.setattr("pinfold.workloads.plan.PARALLEL_CHUNKS", parallel_from)
+    assert run(["plan", trace, "--json", "--capacity", "1GiB", "--capacity", "128MiB"]) == 0
+    plan = json.loads(capsys.readouterr().out)
+    assert (plan["chunks"], plan["working_set_bytes"], plan["unbounded_hit_rate"]) == (
+        40,
+        256 << 20,
+        0.8,
+    )
+    assert [(row["capacity_chunks"], row["hit_rates"]["lru"]) for row in plan["rows"]] == [
+        (4, 0),
+        (32, 0.8),
+    ]
+
+
+@pytest.mark.parametrize("model", [["--model", "70b"], ["--token-bytes", "320KiB"]])
+def test_table_and_plot(trace, capsys, tmp_path, model):
+    page = tmp_path / "plan.html"
+    assert run(["plan", trace, *model, "--policy", "fifo", "--report", str(page)]) == 0
+    assert capsys.readouterr().out.splitlines()[-1].split() == ["1GiB", "12", "80.0%"]
+    assert "fifo: 80.0 % at 1<" in page.read_text()
+
+
+@pytest.mark.parametrize(
+    ("flags", "message"),
+    [
+        ("--chunk-tokens 24", "not a multiple"),
+        ("--chunk-tokens 1024", "no prompt fills a chunk"),
+        ("--block-tokens 512", "2 blocks of 512 tokens, but hash_ids has 48"),
+        ("--capacity 1MiB", "at least one chunk (32MiB)"),
+    ],
+)
+def test_bad_options(trace, capsys, flags, message):
+    assert run(["plan", trace, *flags.split()]) == 2
+    assert message in capsys.readouterr().err
+
+
+def test_an_unknown_block_size_must_be_given(tmp_path, capsys):
+    path = tmp_path / "trace.jsonl"
+    path.write_text('{"hash_ids": ["a", "b"]}\n' * 2)
+    assert run(["plan", str(path)]) == 2
+    assert "pass --block-tokens" in capsys.readouterr().err
+    assert run(["plan", str(path), "--block-tokens", "256"]) == 0
+    assert "50.0% usable hits" in capsys.readouterr().out

@@ -1,0 +1,202 @@
+"""Copy received frames into existing memory, and reuse the memory of freed frames.
+
+A slice assignment between memoryviews holds the interpreter's lock for the whole copy, and every
+other thread stands still: tens of milliseconds for a large group. So large blocks are copied
+without the lock. Small ones are not: beside a thread that is busy, as an engine's are, it takes 5
+ms to get the lock back.
+"""
+
+from __future__ import annotations
+
+import ctypes
+from collections import deque
+from collections.abc import Sequence
+from threading import Lock
+from typing import Any, Final
+from weakref import ref
+
+from pinfold.transport.base import KIB, MIB, MisuseError
+
+_PyBUF_SIMPLE: Final = 0
+_PyBUF_WRITABLE: Final = 1
+
+
+class _PyBuffer(ctypes.Structure):
+    """CPython's `Py_buffer`, of which only the first three fields are read."""
+
+    _fields_ = (
+        ("buf", ctypes.c_void_p),
+        ("obj", ctypes.py_object),
+        ("len", ctypes.c_ssize_t),
+        ("itemsize", ctypes.c_ssize_t),
+        ("readonly", ctypes.c_int),
+        ("ndim", ctypes.c_int),
+        ("format", ctypes.c_char_p),
+        ("shape", ctypes.c_void_p),
+        ("strides", ctypes.c_void_p),
+        ("suboffsets", ctypes.c_void_p),
+        ("internal", ctypes.c_void_p),
+    )
+
+
+_get_buffer = ctypes.pythonapi.PyObject_GetBuffer
+_get_buffer.argtypes = (ctypes.py_object, ctypes.POINTER(_PyBuffer), ctypes.c_int)
+_get_buffer.restype = ctypes.c_int
+_release_buffer = ctypes.pythonapi.PyBuffer_Release
+_release_buffer.argtypes = (ctypes.POINTER(_PyBuffer),)
+_release_buffer.restype = None
+
+
+class _Pinned:
+    """The address and length of a buffer, which stays where it is inside the `with` block."""
+
+    def __init__(self, buffer: Any, flags: int) -> None:
+        self._raw = _PyBuffer()
+        try:
+            _get_buffer(buffer, ctypes.byref(self._raw), flags)
+        except (BufferError, TypeError) as error:
+            raise MisuseError(f"cannot copy to or from {type(buffer).__name__}: {error}") from error
+        self.address: int = self._raw.buf or 0
+        self.length: int = self._raw.len
+
+    def __enter__(self) -> _Pinned:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        _release_buffer(ctypes.byref(self._raw))
+
+
+def address_of(buffer: Any) -> int:
+    with _Pinned(buffer, _PyBUF_SIMPLE) as pinned:
+        return pinned.address
+
+
+_HELD_BYTES_MAX: Final = 8 * MIB
+"""A block of that size is copied in a few ms, also into memory that nobody has touched yet."""
+
+_copy_held = ctypes.PyDLL(None).memmove
+_copy_held.argtypes = (ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t)
+_copy_held.restype = ctypes.c_void_p
+
+_ALIASED_BYTES: Final = range(16 * KIB, 512 * KIB)
+_ALIASED_OFFSETS: Final = range(1, 32)
+"""Some AMD processors copy blocks of these sizes several times slower if the target's page offset
+is just above the source's. That is the usual case for reads: slots are page-aligned, and a large
+`bytearray` or NumPy array starts 16 bytes into a page. Two copies, through a temporary buffer, are
+faster then.
+"""
+
+_M_TRIM_THRESHOLD: Final = -1
+_M_MMAP_THRESHOLD: Final = -3
+_MMAP_THRESHOLD_MAX: Final = 32 * MIB
+"""The most that glibc takes."""
+
+
+class _Shown(ref[Any]):
+    """What lies in `spot` is still looked at."""
+
+    __slots__ = ("spot",)
+    spot: bytearray
+
+
+class Spots:
+    """Memory for large frames that arrive.
+
+    What nobody looks at any more is used again, `bytes_max` of it at most: to touch a new page
+    takes longer than to fill it.
+    """
+
+    _ROUND: Final = 4 * KIB
+
+    def __init__(self, bytes_max: int) -> None:
+        self._bytes_max = bytes_max
+        self._lock = Lock()
+        self._free: deque[bytearray] = deque()
+        self._bytes = 0
+        self._lent: dict[int, _Shown] = {}
+
+    def take(self, size: int) -> memoryview:
+        """Room for `size` bytes, until the last view of it has gone."""
+        rounded = -(-size // self._ROUND) * self._ROUND
+        spot = self._free_one(rounded) or bytearray(rounded)
+        array = (ctypes.c_ubyte * size).from_buffer(spot)
+        self._lent[id(spot)] = shown = _Shown(array, self._back)
+        shown.spot = spot
+        return memoryview(array).cast("B")
+
+    # Nobody waits for the lock: the last view may go in any thread and at any time, also while this
+    # thread has it, and a forked child may have it for ever. Then memory is new, or is freed.
+
+    def _free_one(self, size: int) -> bytearray | None:
+        if not self._lock.acquire(blocking=False):
+            return None
+        at = next((at for at, spot in enumerate(self._free) if len(spot) == size), -1)
+        found = None
+        if at >= 0:
+            found = self._free[at]
+            del self._free[at]
+            self._bytes -= size
+        self._lock.release()
+        return found
+
+    def _back(self, shown: Any) -> None:
+        spot = shown.spot
+        del self._lent[id(spot)]
+        if self._lock.acquire(blocking=False):
+            self._free.append(spot)
+            self._bytes += len(spot)
+            while self._bytes > self._bytes_max:
+                self._bytes -= len(self._free.popleft())
+            self._lock.release()
+
+
+SPOTS: Final = Spots(64 * MIB)
+"""Those of this process."""
+SPOT_BYTES_MIN: Final = 32 * KIB
+"""For less, new memory costs less."""
+
+
+def keep_frames_on_heap(keep_bytes: int = 512 * MIB) -> bool:
+    """Make malloc keep the memory of freed frames, up to `keep_bytes`, for the next ones; for the
+    whole process, for good.
+
+    Otherwise each frame of 1 MiB is mapped anew, touched page by page and unmapped, which is half
+    of the time that the process spends on a received group. False where the C library has no such
+    switch; nothing else is lost then.
+    """
+    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
+    if mallopt is None:
+        return False
+    return bool(mallopt(_M_MMAP_THRESHOLD, _MMAP_THRESHOLD_MAX)) and bool(
+        mallopt(_M_TRIM_THRESHOLD, keep_bytes)
+    )
+
+
+def land(blocks: Sequence[Any], target: Any, offset: int = 0) -> int:
+    """Copy `blocks` (contiguous buffers) one after the other into the writable buffer `target` from
+    byte `offset`.
+
+    Gives the number of bytes copied. Raises `MisuseError` when they don't fit; nothing has been
+    copied then.
+    """
+    with _Pinned(target, _PyBUF_WRITABLE) as to:
+        total = sum(memoryview(block).nbytes for block in blocks)
+        if offset < 0 or offset + total > to.length:
+            raise MisuseError(f"{total} bytes at {offset} don't fit a target of {to.length} bytes")
+        at = to.address + offset
+        for block in blocks:
+            with _Pinned(block, _PyBUF_SIMPLE) as source:
+                copy = _copy_held if source.length <= _HELD_BYTES_MAX else ctypes.memmove
+                is_aliased = (
+                    source.length in _ALIASED_BYTES
+                    and (at - source.address) % (4 * KIB) in _ALIASED_OFFSETS
+                )
+                copy(
+                    at,
+                    ctypes.string_at(source.address, source.length)
+                    if is_aliased
+                    else source.address,
+                    source.length,
+                )
+                at += source.length
+        return total
