@@ -1,8 +1,4 @@
-"""The shape of the house, as tests: who may import whom, how large a room may be, what is not left.
-
-The rules are the tables below. If a rule is in the way, change its table in the same commit, with
-the reason.
-"""
+"""Conventions that ruff and import-linter do not check, such as the determinism of the core."""
 
 import ast
 import re
@@ -10,7 +6,6 @@ import sys
 import tomllib
 from collections.abc import Iterator
 from functools import cache
-from graphlib import TopologicalSorter
 from pathlib import Path
 
 import pytest
@@ -18,22 +13,7 @@ import pytest
 ROOT = Path(__file__).resolve().parents[2]
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 
-# Layer -> the other layers that it may import. `pinfold` is the public face: what lies in that
-# folder itself.
-ARROWS: dict[str, set[str]] = {
-    "core": set(),
-    "packing": {"core"},
-    "backends": {"core", "packing"},
-    "transport": {"core", "packing"},
-    "loops": {"core", "backends", "transport"},
-    "chaos": {"core", "backends", "transport", "loops"},
-    "pinfold": {"core", "backends", "transport", "loops", "chaos"},
-}
-
-# Inside the core: the three machines know the words and nothing of each other. These few stand
-# above them: they speak of a directory and its nodes at once.
-MACHINES = {"directory", "node", "client"}
-ABOVE_THE_MACHINES = {"core/invariants.py", "core/audit.py"}
+PACKAGES = ("core", "backends", "transport", "pinfold")
 
 # The standard library as far as the core may use it: nothing that knows the time, the machine, or
 # chance.
@@ -104,35 +84,7 @@ IMPORT_NAMES = {
 }
 IMPORT_NAMES |= {"grpcio": "grpc", "protobuf": "google"}
 
-FILE_LINES_MAX = 400
-FUNCTION_LINES_MAX = 70
-# Path, or path::function -> why it is one piece all the same.
-LARGE: dict[str, str] = {
-    "transport/sockets.py": "all that is ZeroMQ's: no other module may import it",
-    "core/answers.py": "every answer of the directory, in one vocabulary",
-    "pinfold/client/aio.py": "the asyncio twin of every method of a connection",
-    "core/directory/records/transitions.py": "what each row of the one table asks and does",
-    "core/node/state.py": "all that a node remembers, and its limits",
-    "core/client/state.py": "all that a client remembers, and its limits",
-    "core/directory/state.py": (
-        "all that a directory remembers: its records, its indexes, its limits"
-    ),
-    "pinfold/verify/checker/successors.py": "all that can happen next in a world, in one place",
-    "pinfold/verify/simulator/model.py": "all that callers may be told, and nothing else",
-    "pinfold/verify/simulator/fault_actions.py": "all that may go wrong, one small function each",
-    "pinfold/loops/client.py": "the life of a call, from its submission to its result",
-    "pinfold/loops/node.py": "one life of a node: recovery, its turns and its shutdown",
-    "pinfold/loops/directory.py": "one turn, and the ways in which a term ends",
-    "pinfold/processes/cluster.py": "one cluster of processes, from its files to its end",
-    "pinfold/client/connection.py": "all calls of a connection, each of a few lines",
-    "pinfold/settings/schema.py": "the schema of all settings",
-    "pinfold/testing/stores.py": "one kit, one class to subclass",
-    "pinfold/testing/tiers.py": "one kit, and its second half for tiers that outlive their process",
-    "pinfold/testing/faulty_stores.py": "a list of small classes, each with one flaw",
-    "pinfold/testing/faulty_tiers.py": "the same for tiers",
-}
-
-SOURCE_FOLDERS = [*ARROWS, "proofs", "tests", "examples", "benchmarks"]
+SOURCE_FOLDERS = [*PACKAGES, "proofs", "tests", "examples", "benchmarks"]
 TEXT_SUFFIXES = {".cfg", ".json", ".md", ".py", ".tla", ".toml", ".txt", ".yaml", ".yml"}
 
 # In pieces, so that this file does not find itself.
@@ -185,91 +137,20 @@ def tree(path: Path) -> ast.Module:
 
 
 def imports(path: Path) -> Iterator[tuple[int, str]]:
-    """Each name that a module imports, with its line, absolute: `from . import ids` is
-    `pinfold.core.ids`.
-    """
-    folders = path.relative_to(ROOT).parent.parts
-    package = list(folders) if folders[0] == "pinfold" else ["pinfold", *folders]
+    """Yield the line number and module of each import."""
     for node in ast.walk(tree(path)):
         if isinstance(node, ast.Import):
             yield from ((node.lineno, alias.name) for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
-            base = package[: len(package) - node.level + 1] if node.level else []
-            stem = ".".join([*base, *filter(None, [node.module])])
-            yield from ((node.lineno, f"{stem}.{alias.name}") for alias in node.names)
+            yield node.lineno, node.module
 
 
 def top(module: str) -> str:
     return module.partition(".")[0]
 
 
-def layer_of(module: str) -> str:
-    second = module.split(".")[1:2]
-    return second[0] if second and second[0] in ARROWS else "pinfold"
-
-
-def test_imports_follow_the_arrows() -> None:
-    wrong = [
-        f"{name(path)}:{line}: {layer} imports {module}"
-        for layer, allowed in ARROWS.items()
-        for path in sources(layer)
-        for line, module in imports(path)
-        if top(module) in ARROWS  # a bare `core` counts too
-        and (top(module) != "pinfold" or layer_of(module) not in {layer, *allowed})
-    ]
-    assert wrong == []
-
-
-def type_checking_lines(path):
-    blocks = [
-        node
-        for node in ast.walk(tree(path))
-        if isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"
-    ]
-    return {line for block in blocks for line in range(block.lineno, block.body[-1].end_lineno + 1)}
-
-
-def test_there_are_no_import_cycles():
-    """Imports inside functions count. Imports for the type checker alone do not."""
-    modules = {
-        f"pinfold/{name(path).removeprefix('pinfold/')}".removesuffix(".py")
-        .removesuffix("/__init__")
-        .replace("/", "."): path
-        for path in sources(*ARROWS)
-    }
-    graph = {}
-    for module, path in modules.items():
-        skipped = type_checking_lines(path)
-        imported = {
-            each if each in modules else each.rpartition(".")[0]
-            for line, each in imports(path)
-            if line not in skipped
-        }
-        graph[module] = (imported & modules.keys()) - {module}
-    assert "pinfold.core.ids" in graph["pinfold.core.commands"]
-    # A CycleError names the cycle.
-    assert set(TopologicalSorter(graph).static_order()) == set(modules)
-
-
-def machine_of(path: str) -> str:
-    """`core/node/state.py` and `pinfold.core.node.state` are of the machine `node`; the words are
-    of none.
-    """
-    parts = re.split("[/.]", path.removeprefix("pinfold."))
-    return parts[1] if parts[0] == "core" and parts[1] in MACHINES else ""
-
-
-def test_no_machine_knows_another_and_the_words_know_none() -> None:
-    found = {
-        (name(path), machine_of(module))
-        for path in sources("core")
-        for _, module in imports(path)
-        if machine_of(module) not in ("", machine_of(name(path)))
-    }
-    assert {place for place, _ in found} == ABOVE_THE_MACHINES
-    assert {
-        path.name for path in (ROOT / "core").iterdir() if (path / "__init__.py").is_file()
-    } == MACHINES
+def layer_of(path: Path) -> str:
+    return "packing" if path.parent.name == "packing" else path.relative_to(ROOT).parts[0]
 
 
 def test_core_imports_only_what_is_deterministic() -> None:
@@ -285,11 +166,10 @@ def test_core_imports_only_what_is_deterministic() -> None:
 
 def test_each_heavy_library_is_imported_in_one_module_of_its_layers() -> None:
     users: dict[tuple[str, str], set[str]] = {}
-    for layer in ARROWS:
-        for path in sources(layer):
-            for _, module in imports(path):
-                if top(module) not in sys.stdlib_module_names | LIGHT | set(ARROWS):
-                    users.setdefault((top(module), layer), set()).add(name(path))
+    for path in sources(*PACKAGES):
+        for _, module in imports(path):
+            if top(module) not in sys.stdlib_module_names | LIGHT | {"pinfold"}:
+                users.setdefault((top(module), layer_of(path)), set()).add(name(path))
     wrong = {
         use: paths
         for use, paths in users.items()
@@ -312,30 +192,6 @@ def test_each_heavy_library_is_in_an_extra() -> None:
         if (found := re.match(r"[\w-]+", line))
     }
     assert declared - {"pinfold"} == set(HEAVY) - ENGINES  # an extra may include other extras
-
-
-def functions(node: ast.AST, prefix: str = "") -> Iterator[tuple[str, int]]:
-    for child in ast.iter_child_nodes(node):
-        if isinstance(child, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
-            if not isinstance(child, ast.ClassDef):
-                yield prefix + child.name, (child.end_lineno or child.lineno) - child.lineno + 1
-            yield from functions(child, f"{prefix}{child.name}.")
-        else:
-            yield from functions(child, prefix)
-
-
-def test_files_and_functions_have_a_readable_size() -> None:
-    large: dict[str, int] = {}
-    for path in sources(*SOURCE_FOLDERS):
-        lines = len(path.read_text().splitlines())
-        if lines > FILE_LINES_MAX and not name(path).startswith("tests/"):
-            large[name(path)] = lines
-        large.update(
-            {f"{name(path)}::{f}": n for f, n in functions(tree(path)) if n > FUNCTION_LINES_MAX}
-        )
-    assert {piece: lines for piece, lines in large.items() if piece not in LARGE} == {}
-    assert set(LARGE) - set(large) == set(), "no longer large: take them off the table"
-    assert all(LARGE.values()), "each exception has its reason"
 
 
 def test_core_calls_nothing_that_differs_from_run_to_run() -> None:
@@ -420,7 +276,7 @@ def test_nothing_unfinished_and_no_path_of_one_machine_is_left(pattern: re.Patte
 
 
 def test_each_package_says_what_it_is_and_each_module_too() -> None:
-    assert [name(path) for path in sources(*ARROWS) if not ast.get_docstring(tree(path))] == []
+    assert [name(path) for path in sources(*PACKAGES) if not ast.get_docstring(tree(path))] == []
 
 
 def test_the_ids_of_the_invariants_are_the_same_in_the_specs_the_code_and_all_that_quotes_them() -> (
