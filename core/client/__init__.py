@@ -1,5 +1,6 @@
-"""The client state machine: sessions, retries, routing and deadlines, driven by
-`step(event, now) -> Ready`.
+"""The client state machine: sessions, retries, routing and deadlines.
+
+Its entry point is `Client.step(event, now) -> Ready`.
 """
 
 from pinfold.core.client.machine import Client, next_alarm, node_answered, told

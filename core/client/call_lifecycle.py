@@ -1,15 +1,15 @@
-"""Steps that calls share: how one ends, lets go, pauses, waits at the directory."""
+"""Steps common to all calls: finishing, failing, releasing resources, pausing and long-polling."""
 
 from __future__ import annotations
 
 from itertools import islice
-from typing import Any
+from typing import Any, Final
 
 from pinfold.core import answers as a
 from pinfold.core import commands as c
 from pinfold.core import requests as r
 from pinfold.core.client import rpc
-from pinfold.core.client.calls import CallId, Done, Failed, GetGroup, ReadRoute
+from pinfold.core.client.calls import AskNode, CallId, Done, Failed, GetGroup, ReadRoute
 from pinfold.core.client.holds import abort_write, release
 from pinfold.core.client.routes import degrade
 from pinfold.core.client.rpc import DIRECTORY, Turn
@@ -20,12 +20,43 @@ from pinfold.core.ids import CopyId, GroupId, Peer, State, why_unreadable
 
 NOWHERE = Peer("")
 REPLICATING_MAX = 32
-"""Below `node.jobs_max`, beyond which a node fails transfers."""
+"""Maximum puts that request replicas at once.
+
+Below `node.jobs_max`, beyond which a node fails transfers.
+"""
+
+WAIT_DESCRIPTIONS: Final = {
+    "start": "earlier transfers to the node to finish",
+    "seek": "the directory to locate the group",
+    "pin": "the directory to pin the group",
+    "bring": "the group to be loaded from its shared store",
+    "read": "{node} to send the data",
+    "create": "the directory to reserve space for the group",
+    "write": "{node} to acknowledge the data",
+    "end": "{node} to verify the written data",
+    "join": "another write of the same group to finish",
+    "await": "the directory to report that the group is ready to read",
+    "await copies": "earlier puts to finish creating their replicas",
+    "replicate": "the group's replicas to be created",
+    "pause": "a retry after a failed attempt",
+    "do": "the directory to confirm the command",
+    "ask": "the directory to answer the query",
+    "close": "the directory to close the session",
+}
+"""What a call is waiting for in each `CallRecord.step`, worded for error messages."""
+
+
+def describe_wait(record: CallRecord) -> str:
+    """Describe what a call is waiting for, to follow "waiting for" in an error message."""
+    node = "the node" if record.route is None else f"node {record.route.node}"
+    wait = WAIT_DESCRIPTIONS.get(record.step, "a response").format(node=node)
+    return f"a response from {record.op.target}" if isinstance(record.op, AskNode) else wait
 
 
 def let_go(turn: Turn, record: CallRecord) -> CallRecord:
-    """Give back all that the call has and waits for: exchanges, its place in the queue, its number,
-    its write, its hold.
+    """Release everything that a call owns or waits for.
+
+    That is its exchanges, queue position, sequence number, unfinished write and hold.
     """
     for token in record.tokens:
         rpc.drop(turn, turn.state.exchanges[token])
@@ -47,7 +78,7 @@ def let_go(turn: Turn, record: CallRecord) -> CallRecord:
 
 
 def finish(turn: Turn, record: CallRecord, outcome: Done | Failed) -> None:
-    """The call's one answer (ANSWER-1)."""
+    """Remove a call and send its only response (ANSWER-1)."""
     let_go(turn, record)
     del turn.state.calls[record.call]
     if record.stored is not None:
@@ -60,7 +91,10 @@ def finish(turn: Turn, record: CallRecord, outcome: Done | Failed) -> None:
 
 
 def give_up(turn: Turn, record: CallRecord, refusal: Refusal, definite: bool | None = None) -> None:
-    """End the call with a failure, as the configured degradation has it."""
+    """Fail a call, applying the configured degradation mode.
+
+    If `definite` is None, the refusal's reason decides whether the call certainly had no effect.
+    """
     if definite is None:
         definite = refusal.info.definite
     finish(turn, record, failure(turn, record.op, refusal, definite and not record.unsure))
@@ -71,7 +105,10 @@ def failure(turn: Turn, op: Any, refusal: Refusal, definite: bool) -> Failed:
 
 
 def expire(turn: Turn, record: CallRecord) -> None:
-    """The deadline. If no number is out, and no write, surely nothing has happened."""
+    """Fail a call whose deadline has passed.
+
+    The failure is definite if the call has no command or write that could still take effect.
+    """
     was_throttled = record.put_off is not None and record.put_off.reason == "RateLimited"
     if (
         (record.step == "pause" or was_throttled)
@@ -80,24 +117,24 @@ def expire(turn: Turn, record: CallRecord) -> None:
     ):
         give_up(turn, record, record.put_off, definite=True)
         return
-    detail = f"timed out in step {record.step}"
+    detail = f"timed out waiting for {describe_wait(record)}"
     if not turn.state.term:
         detail = f"no response was ever received from {', '.join(turn.config.directories)}"
     give_up(turn, record, Refusal("DeadlineReached", detail), not will_happen(turn, record))
 
 
 def cancel(turn: Turn, call: CallId) -> None:
-    """The caller has lost interest.
+    """Cancel a call at the caller's request.
 
-    It is told at once; what may have happened is undone in the background.
+    The caller gets its response immediately, and any effects are undone in the background.
     """
     record = turn.state.calls.get(call)
     if record is None:
-        return  # its answer is on the way
+        return  # the call has already been answered
     if will_happen(turn, record):
         refusal = Refusal(
             "DeadlineReached",
-            f"cancelled by the caller in step {record.step}; it may have taken effect",
+            f"cancelled while waiting for {describe_wait(record)}; the call may have taken effect",
         )
         finish(turn, record, Failed(refusal, definite=False))
     else:
@@ -105,9 +142,9 @@ def cancel(turn: Turn, call: CallId) -> None:
 
 
 def sleep(turn: Turn, record: CallRecord, after_ms: int = 0, why: Refusal | None = None) -> None:
-    """Pause at least `after_ms`; pauses in a row grow.
+    """Pause a call for at least `after_ms`, with exponential backoff over consecutive pauses.
 
-    If the deadline comes first, the caller is told `why`.
+    If the deadline passes first, the call fails with `refusal`.
     """
     until = turn.now + max(after_ms, turn.backoff(record.waits))
     turn.update(record, step="pause", waits=record.waits + 1, sleep_until=until, put_off=why)
@@ -124,9 +161,10 @@ def await_end(
     promise: str = "",
     after_ms: int = 0,
 ) -> None:
-    """Ask the directory to tell when; in slices, so that a lost answer costs one slice at most.
+    """Long-poll the directory until the condition `want` holds for a copy.
 
-    If it has promised to tell under the token `promise`, ask only after `after_ms`.
+    Each poll lasts at most `await_slice_ms`, which bounds the delay caused by a lost response. If
+    the directory has promised a notification under the token `promise`, poll only after `after_ms`.
     """
     slice_ms = max(1, min(turn.config.await_slice_ms, record.deadline - turn.now))
     message = c.Await(
@@ -137,13 +175,13 @@ def await_end(
 
 
 def stall(turn: Turn, record: CallRecord, node: Peer) -> None:
-    """Enough is under way to or from this node."""
+    """Queue a call until fewer bytes are in flight to and from `node`."""
     turn.update(record, stalled=node)
     turn.state.stalled.setdefault(node, {})[record.call] = None
 
 
 def unstall(turn: Turn, record: CallRecord) -> CallRecord:
-    """It does not wait for that any more."""
+    """Remove a call from its node's flow control queue."""
     waiting = turn.state.stalled[record.stalled]
     del waiting[record.call]
     if not waiting:
@@ -152,7 +190,7 @@ def unstall(turn: Turn, record: CallRecord) -> CallRecord:
 
 
 def refusal_of(answer: Any) -> Refusal:
-    """The refusal in an answer; an answer that makes no sense here is one, too."""
+    """Return the refusal in a response. An unexpected response becomes `BadRequest`."""
     if isinstance(answer, Refusal):
         return answer
     if isinstance(answer, a.Refused | r.NodeRefused):

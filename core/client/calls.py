@@ -1,11 +1,12 @@
-"""Operations of the client state machine and their results. Each `Call` gets exactly one `Reply`
-(ANSWER-1).
+"""Operations of the client state machine, and their results.
 
-A call is one operation with a deadline. `Do` sends one command and `Ask` one query. `GetGroup` and
-`PutGroup` combine several of them with node requests, and release their holds if they fail.
+A call is one operation with a deadline, and each `Call` gets exactly one `Reply` (ANSWER-1). `Do`
+sends one command and `Ask` one query. `GetGroup` and `PutGroup` combine several of them with node
+requests, and release their holds if they fail.
 
-    Call(7, GetGroup(group), timeout_ms=1000)  ->  Reply(7, Done(GotGroup(...)))
-                                               or  Reply(7, Failed(Refusal("Unreadable"), definite=True))
+    Call(7, GetGroup(group), timeout_ms=1000)
+        ->  Reply(7, Done(GotGroup(...)))
+        or  Reply(7, Failed(Refusal("Unreadable"), definite=True))
 """
 
 from __future__ import annotations
@@ -23,9 +24,6 @@ from pinfold.core.requests import AbortWrite, NodeStat, Payload
 
 CallId = str | int
 """The caller's ID for a call, returned as `Reply.target`. Must be unique among calls in flight."""
-
-
-# ---- operations
 
 
 @define
@@ -62,10 +60,10 @@ class AskNode:
 
 @define
 class PutGroup:
-    """Create, write, end, wait until readable. `Done.value` is a `PutDone`.
+    """Create a group, write its blocks and wait until it is readable. `Done.value` is a `PutDone`.
 
-    `checksums` one per block in the spec's algorithm; `data` one buffer per block, or () when
-    payloads are left out. `keep_pin` leaves the caller with a PIN on the copy.
+    `checksums` has one entry per block, in the spec's algorithm. `data` has one buffer per block,
+    or is empty when payloads are omitted. With `keep_pin`, the caller receives a pin on the copy.
     """
 
     spec: Spec
@@ -76,13 +74,14 @@ class PutGroup:
     request: str = ""
     keep_pin: bool = False
     begun: Created | Joined | Exists | None = None
-    """The result of `BeginGroup`, if `WriteBlocks` has already written the blocks and only sealing
-    remains.
+    """The result of `BeginGroup`, if `WriteBlocks` has already written the blocks.
+
+    The put then only seals the group. None for an ordinary put.
     """
     beside: GroupId | None = None
-    """See `Create.beside`."""
+    """A group whose node is preferred for this one (see `Create.beside`)."""
     copies: int = 1
-    """The put completes when this many copies are readable, each on another node."""
+    """The put completes when this many copies are readable, each on a different node."""
 
 
 @define
@@ -108,11 +107,10 @@ class WriteBlocks:
 
 @define
 class GetGroup:
-    """Read a group using a cached route, or look one up first. `Done.value` is a `GotGroup`. Empty
-    `blocks` means all.
+    """Read a group using a cached route, or look one up first. `Done.value` is a `GotGroup`.
 
-    A pin is taken only with `keep_pin` or a `policy` other than SOURCE. If all blocks are read, the
-    node's checksums are verified against the group's manifest hash.
+    Empty `blocks` means all. A pin is taken only with `keep_pin` or a `policy` other than SOURCE.
+    If all blocks are read, the node's checksums are verified against the group's manifest hash.
     """
 
     group: GroupId
@@ -149,9 +147,6 @@ Op = (
 )
 
 
-# ---- events
-
-
 @define
 class Call:
     """Run `op`. A `timeout_ms` of 0 uses the configured default."""
@@ -170,7 +165,7 @@ class Calls:
 
 @define
 class SendApart:
-    """The message with this `sequence` cannot be sent.
+    """The transport cannot send the message with this `sequence`.
 
     Its commands are resent separately so that only the faulty one fails. That one is not retried,
     because it would block all later sequence numbers.
@@ -207,9 +202,6 @@ ClientEvent = (
 )
 
 
-# ---- results
-
-
 @define
 class Done:
     """A successful result.
@@ -224,9 +216,9 @@ class Done:
 
 @define
 class Failed:
-    """A failed call. If `definite` is true it certainly had no effect; otherwise the outcome is
-    unknown.
+    """A failed call.
 
+    If `definite` is true, the call certainly had no effect; otherwise the outcome is unknown.
     `action` is the advice of the configured degradation mode: "" (none), "recompute" or "refuse".
     """
 
@@ -237,9 +229,9 @@ class Failed:
 
 @define
 class GotGroup:
-    """The result of a read. `blocks`, `checksums` and `data` have one entry per block (`data` is
-    empty without payloads).
+    """The result of a read.
 
+    `blocks`, `checksums` and `data` have one entry per block (`data` is empty without payloads).
     The caller must release `hold` unless it is None. `checksum` names the algorithm, and `tier` is
     the slowest tier read.
     """
@@ -271,8 +263,8 @@ class GotGroup:
 class PutDone:
     """The result of a write: the group is readable as `copy`.
 
-    `created` is false if it had already been written. The caller must release `hold` unless it is
-    None.
+    `created` is false if the group had already been written. The caller must release `hold` unless
+    it is None.
     """
 
     group: GroupId

@@ -1,5 +1,6 @@
-"""Follows a redeployed cluster: everything that the client knows refers to the old one, whose IDs
-the new one reuses.
+"""Resets the client when a redeployed cluster answers at the directory's address.
+
+All of the client's state refers to the old cluster, whose IDs the new one reuses.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ REPLACED: Final = Refusal(
 def start_over(turn: Turn) -> None:
     """Fail the calls in flight and report all holds as lost.
 
-    Nothing that names an old ID may reach the new cluster.
+    No message that contains an old ID may reach the new cluster.
     """
     state = turn.state
     for record in list(state.calls.values()):

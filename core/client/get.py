@@ -1,22 +1,23 @@
-"""`GetGroup` and `ReadRoute`: from a group to its bytes, whatever moves meanwhile (rule 5).
+"""`GetGroup` and `ReadRoute`: read a group, even while it migrates (see Reads in protocol.md).
 
-    route known? --yes--> read ---all blocks---> Done
-      ^      '-no-> seek --Route--^   |
-      '------ stale route, lost node -'                      each costs one of `route_attempts`
+    route cached? --yes--> read ---all blocks---> Done
+      ^       '-no-> seek --Route--^   |
+      '------ stale route, lost node --'      each retry uses one of `route_attempts`
 
-A read needs no PIN: the node's own guard protects the bytes while they are read, and a copy that is
-gone costs an attempt. So most reads don't ask the directory, and go on while it is away. Whoever
-keeps the group after the read, or has another policy, pins first:
+A read needs no pin: the node's guard protects the bytes while they are read, and a missing copy
+only costs an attempt. Most reads therefore skip the directory, and continue while it is
+unreachable. A read with `keep_pin`, or with a policy other than SOURCE, pins first:
 
-    pin ---Pinned---> read
-     ^  \\--MoveInProgress--> settle --.
-     |   \\-NotSealed (WAIT)-> sealed --+-- pause             waiting costs no attempt; the deadline
-         bounds it
-     '---------------------------------------'
+    pin --Pinned--> read
+     ^ |--MoveInProgress----> await settled ---.
+     | '--NotSealed (WAIT)--> await readable --+--> pause
+     '------------------------------------------------'
 
-A route to a remote store has no address: a replica is first brought to a node (`bring`). Rotten
-bytes cost their copy; if it was the last one, the reader is told that they were rotten, not that
-there is no such group.
+Waiting uses no attempt, and is bounded by the deadline.
+
+A route to a shared store has no address, so a replica is first loaded onto a node
+(`load_from_store`). A corrupt copy is dropped. If it was the last copy, the call reports the
+corruption instead of a missing group.
 """
 
 from __future__ import annotations
@@ -49,17 +50,17 @@ from pinfold.core.ids import NO_COPY, CopyId, MovePolicy, NodeName, manifest_has
 PATIENT: Final = (MovePolicy.WAIT, MovePolicy.TARGET)
 
 ASK_AGAIN: Final = frozenset({"StaleCopy", "Freeing", "NotVerified", "Corrupt", "TierFailed"})
-"""A node's refusals that mean `not here, or not now`: the directory may know another place."""
+"""Node refusals after which the directory may know another readable copy."""
 
 ROTTEN: Final = frozenset({"Corrupt", "ManifestMismatch"})
 
 BRING_LATER: Final = frozenset({"AlreadyThere", "Pinned", "NoSpace", "NodeNotReady", "MoveTooSoon"})
-"""Refusals of a replica that time may cure; the deadline bounds it."""
+"""Temporary refusals of a `Replicate`, which is retried until the call's deadline."""
 
 PAUSE_FIRST: Final = frozenset(
     {"Corrupt", "TierFailed", "Unreachable", "BreakerOpen", "NotVerified"}
 )
-"""The directory can't know of it yet: asking at once would give the same route."""
+"""Failures that the directory cannot know of yet: an immediate lookup would give the same route."""
 
 
 def start(turn: Turn, record: CallRecord) -> None:
@@ -75,10 +76,10 @@ def start(turn: Turn, record: CallRecord) -> None:
 
 
 def find(turn: Turn, record: CallRecord) -> None:
-    """Begin an attempt."""
+    """Start a read attempt: use a cached route, pin the group, or look it up."""
     op = record.op
     assert isinstance(op, GetGroup)
-    # After a stale route, only the directory's word counts.
+    # After a stale route, bypass the route cache and ask the directory.
     known = None if record.attempt else known_route(turn, op)
     if known is not None:
         routes.recall(turn, op.group)
@@ -101,8 +102,9 @@ def needs_pin(op: GetGroup) -> bool:
 
 
 def known_route(turn: Turn, op: GetGroup) -> a.Route | None:
-    """The route by which this read begins without the directory, so that it works while there is
-    none.
+    """Return the cached route that lets this read skip the directory, or None.
+
+    Such reads keep working during a directory outage.
     """
     cached = turn.state.routes.get(op.group)
     if cached is None or needs_pin(op) or not cached.route.address:
@@ -116,9 +118,9 @@ def _near(turn: Turn, op: GetGroup) -> NodeName:
 
 
 def read_locally(turn: Turn, record: CallRecord) -> None:
-    """The directory can't be reached: read the near node by what is remembered.
+    """Read from the near node by a cached route while the directory is unreachable.
 
-    Never wrong bytes; perhaps none.
+    The read may fail, but never returns wrong data.
     """
     op = record.op
     assert isinstance(op, GetGroup)
@@ -141,11 +143,8 @@ def read_locally(turn: Turn, record: CallRecord) -> None:
         read(turn, record, cached.route)
 
 
-# ---- reading
-
-
 def wanted(record: CallRecord) -> tuple[int, ...]:
-    """The blocks that the caller asked for."""
+    """Return the indexes of the blocks that the caller asked for."""
     op = record.op
     assert isinstance(op, GetGroup | ReadRoute)
     assert record.route is not None
@@ -153,7 +152,7 @@ def wanted(record: CallRecord) -> tuple[int, ...]:
 
 
 def _may_choose(turn: Turn, record: CallRecord) -> bool:
-    """Whether any copy will do. A pinned read uses the pinned copy."""
+    """Whether the read may use any of the group's copies. A pinned read uses the pinned copy."""
     is_local_only = turn.config.degradation is Degradation.LOCAL_ONLY and rpc.is_open(
         turn, DIRECTORY
     )
@@ -172,14 +171,14 @@ def read(turn: Turn, record: CallRecord, route: a.Route) -> None:
 
 
 def fill(turn: Turn, record: CallRecord) -> None:
-    """Keep `read_window` requests on their way; end when every block is there."""
+    """Keep `read_window` requests in flight, and complete the read once all blocks have arrived."""
     route, blocks, config = record.route, wanted(record), turn.config
     assert route is not None
     if record.cursor >= len(blocks):
         if not record.tokens:
             _complete(turn, record, route, blocks)
         return
-    each = max(1, -(-route.size_bytes // max(1, route.blocks)))  # a route knows the sum only
+    each = max(1, -(-route.size_bytes // max(1, route.blocks)))  # a route has only the total size
     step = max(1, min(config.chunk_blocks_max, config.read_chunk_bytes // each))
     while record.cursor < len(blocks) and len(record.tokens) < config.read_window:
         if not rpc.has_room(turn, route.address):
@@ -223,6 +222,7 @@ _position = attrgetter("at")
 
 
 def _complete(turn: Turn, record: CallRecord, route: a.Route, blocks: tuple[int, ...]) -> None:
+    """Assemble the received parts, verify a full read against the manifest, and finish the call."""
     op = record.op
     parts = sorted(record.parts, key=_position)
     sizes, checksums, data = parts[0].sizes, parts[0].checksums, parts[0].data
@@ -244,13 +244,8 @@ def _complete(turn: Turn, record: CallRecord, route: a.Route, blocks: tuple[int,
     finish(turn, record, Done(got, turn.state.term, turn.state.revision))
 
 
-# ---- when it does not go straight
-
-
 def stale(turn: Turn, record: CallRecord, refusal: Refusal) -> None:
-    """The route did not work: let everything of this attempt go, and try another copy or the
-    directory (ROUTE-1).
-    """
+    """Abandon a failed read attempt, then try another copy or ask the directory (ROUTE-1)."""
     turn.count("stale_routes")
     route = record.route
     if route is not None:
@@ -280,7 +275,7 @@ def stale(turn: Turn, record: CallRecord, refusal: Refusal) -> None:
 
 
 def hear(turn: Turn, record: CallRecord, news: News) -> None:
-    """Something that this call waited for has come."""
+    """Advance a get after a response or a local failure."""
     answer = news.answer
     if isinstance(answer, r.Blocks):
         _arrived(turn, record, news, answer)
@@ -295,8 +290,8 @@ def hear(turn: Turn, record: CallRecord, news: News) -> None:
         and answer.outcome == "readable"
         and news.message.copy != NO_COPY
     ):
-        # The store works. Read at once: other loads may evict the replica, and that must not use up
-        # the attempts.
+        # The load from the shared store succeeded. Read immediately and reset the attempts: other
+        # loads may evict the replica, and that must not make the call fail.
         find(turn, record if record.rotten else turn.update(record, attempt=0))
     elif isinstance(answer, a.Awaited):
         sleep(turn, record)
@@ -316,9 +311,11 @@ def _located(turn: Turn, record: CallRecord, route: a.Route) -> None:
 
 
 def bring(turn: Turn, record: CallRecord, route: a.Route) -> None:
-    """The group lies in a store, where nobody answers reads: bring a replica to the near node, or
-    to one that the directory chooses. The store keeps the group, so the node may die or need the
-    room. A failed load costs an attempt; until there is room for one, the deadline bounds it.
+    """Request a replica of a group that exists only in a shared store, which serves no reads.
+
+    The replica goes to the near node, or to one that the directory chooses. The store keeps its
+    copy, so the node may fail or evict the replica. A failed load uses an attempt. Waiting for free
+    space does not, and is bounded by the deadline.
     """
     op = record.op
     assert isinstance(op, GetGroup)
@@ -373,5 +370,5 @@ def _await(turn: Turn, record: CallRecord, want: str, copy: CopyId) -> None:
 
 
 def wake(turn: Turn, record: CallRecord) -> None:
-    """The pause is over."""
+    """Start the next read attempt after a pause."""
     find(turn, record)

@@ -1,6 +1,4 @@
-"""What answers bring and take: which answer fits which command, and the holds that this client has
-to give back (HOLD-1).
-"""
+"""Matches responses to commands, and tracks the holds that this client must release (HOLD-1)."""
 
 from __future__ import annotations
 
@@ -36,9 +34,9 @@ _KINDS: Final[dict[type, tuple[type, ...]]] = {
 
 
 def fits(number: Numbered, answer: a.ItemAnswer | a.BatchAnswer) -> bool:
-    """Whether this can be the answer to that command.
+    """Whether `answer` is a possible response to the pending command.
 
-    If not, the directory is not the one that has opened our session.
+    If not, the responding directory is not the one that opened this session.
     """
     if isinstance(answer, a.CommandCancelled):
         return number.cancelled
@@ -66,21 +64,19 @@ def _item_fits(body: c.Body, answer: a.ItemAnswer) -> bool:
             else getattr(body, name, None)
         )
         got = getattr(answer, name, None)
-        # What was wished for, not what was named.
+        # In a `Create`, these fields are preferences, so the response may differ.
         wish = isinstance(body, c.Create) and name in ("node", "request")
         if not wish and asked is not None and got is not None and asked != got:
             return False
     return True
 
 
-# ---- holds
-
-
 def items(
     body: c.Body | c.Batch, answer: a.ItemAnswer | a.BatchAnswer
 ) -> list[tuple[c.Body, a.ItemAnswer]]:
-    """Commands and answers side by side; a batch that was refused as a whole has its refusal for
-    each item.
+    """Pair each command with its response.
+
+    If a batch was refused as a whole, each item is paired with that refusal.
     """
     if isinstance(body, c.Batch):
         if isinstance(answer, a.BatchAnswer):
@@ -90,7 +86,7 @@ def items(
 
 
 def holds_in(answer: a.ItemAnswer | a.BatchAnswer) -> list[HoldId]:
-    """The holds that an answer has brought."""
+    """Return the holds that a response grants."""
     if isinstance(answer, a.BatchAnswer):
         return [hold for item in answer.items for hold in holds_in(item)]
     if isinstance(answer, a.PrefixPinned):
@@ -104,7 +100,7 @@ _ENDED: Final = frozenset({"AlreadyDone", "UnknownHold", "HoldLost"})
 
 
 def note(turn: Turn, number: Numbered, event: a.Answered) -> None:
-    """What an answer changes in what we hold and believe."""
+    """Update the client's holds and cached routes from a command's response."""
     holds = turn.state.holds
     for body, answer in items(number.body, event.answer):
         kind = HoldKind.REF if isinstance(body, c.Ref) else HoldKind.PIN
@@ -119,8 +115,8 @@ def note(turn: Turn, number: Numbered, event: a.Answered) -> None:
                 for part in range(getattr(body, "parts", 1)):
                     holds.pop(HoldId(session, sequence, first + part), None)
         elif isinstance(answer, a.RequestReleased) and answer.request:
-            # Holds without a request belong to none.
-            # What was found at the opening is of an older session.
+            # Holds without a request ID are never released this way. Holds inherited when the
+            # session opened have an older session ID, so they compare as earlier.
             now = (turn.state.session.id, number.sequence)
             over = [
                 h for h, held in holds.items() if held.request == answer.request and h[:2] < now
@@ -135,13 +131,16 @@ def note(turn: Turn, number: Numbered, event: a.Answered) -> None:
 
 
 def still_ours(turn: Turn, hold: HoldId | None) -> HoldId | None:
-    """The hold of an answer that has just come, unless it has ended meanwhile."""
+    """Return the hold of a response that has just arrived, or None if the hold has already
+    ended.
+    """
     return hold if hold in turn.state.holds else None
 
 
 def forget(turn: Turn, over: tuple[HoldId, ...]) -> None:
-    """These have ended without us: they are not ours to give back, and a call that was using one
-    goes on without.
+    """Drop holds that have already ended at the directory, without releasing them.
+
+    A call that was using one of them continues without it.
     """
     for hold in over:
         turn.state.holds.pop(hold, None)
@@ -150,14 +149,14 @@ def forget(turn: Turn, over: tuple[HoldId, ...]) -> None:
 
 
 def release(turn: Turn, hold: HoldId) -> None:
-    """Give a hold back in the background, before anything that is queued."""
+    """Release a hold in the background, ahead of all queued commands."""
     held = turn.state.holds.get(hold)
     if held is not None:
         turn.state.releases.append(c.Unpin(hold) if held.kind is HoldKind.PIN else c.Unref(hold))
 
 
 def give_back(turn: Turn, answer: a.ItemAnswer | a.BatchAnswer) -> None:
-    """Nobody wants what this answer has brought: release the holds, end the write."""
+    """Release the holds and abort the writes granted by a response that no call is waiting for."""
     for hold in holds_in(answer):
         release(turn, hold)
     for item in answer.items if isinstance(answer, a.BatchAnswer) else (answer,):
@@ -166,9 +165,9 @@ def give_back(turn: Turn, answer: a.ItemAnswer | a.BatchAnswer) -> None:
 
 
 def abort_write(turn: Turn, node: Peer, copy: CopyId) -> None:
-    """Tell the node, in the background, that the write is over.
+    """Send `AbortWrite` to a node in the background.
 
-    If that is lost or not sent, the write's deadline ends it.
+    If the message is lost or not sent, the write still ends at its deadline.
     """
     aborts = sum(1 for exchange in turn.state.exchanges.values() if exchange.slot == "abort")
     if node and aborts < turn.config.aborts_max:

@@ -1,8 +1,7 @@
-"""The client state machine: sessions, retries, routing and deadlines, driven by
-`step(event, now) -> Ready`.
+"""The client state machine: sessions, retries, routing and deadlines.
 
-A step handles the event, advances the affected calls, fires due timers, assigns sequence numbers
-and sets the next alarm.
+Each `step(event, now) -> Ready` handles the event, advances the affected calls, fires due timers,
+assigns sequence numbers and sets the next alarm.
 
 Each call gets exactly one response, by its deadline (ANSWER-1). A command is applied at most once,
 and exactly once if the response is `Done` (ONCE-1). A failed call releases its holds (HOLD-1).
@@ -121,13 +120,10 @@ class Client:
         return Ready((), tuple(turn.sends), (), tuple(turn.replies), self.state.alarm)
 
 
-# ---- calls
-
-
 def accept(turn: Turn, event: Call) -> None:
-    """Take a call in, or refuse it at the door.
+    """Start a call, or refuse it if admission fails.
 
-    Raises ValueError for an id that is in use: no answer could be told apart.
+    Raises ValueError if the call ID is in use, because the two responses would be ambiguous.
     """
     state, config = turn.state, turn.config
     if event.call in state.calls or event.call == BACKGROUND:
@@ -135,7 +131,7 @@ def accept(turn: Turn, event: Call) -> None:
     refusal = _refuse(turn, event)
     if refusal is not None:
         if isinstance(event.op, PutGroup) and event.op.begun is not None:
-            holds.give_back(turn, event.op.begun)  # nobody else will end that write
+            holds.give_back(turn, event.op.begun)  # no other call will end this write
         turn.reply(event.call, failure(turn, event.op, refusal, refusal.info.definite))
         turn.count(f"failed.{refusal.reason}")
         return
@@ -157,10 +153,11 @@ def accept(turn: Turn, event: Call) -> None:
 
 
 def _refuse(turn: Turn, event: Call) -> Refusal | None:
-    """Limits first, then breaker, then rate: a call that is refused takes nothing (REFUSE-1).
+    """Return the refusal of a new call, or None to admit it.
 
-    The breaker and the rate never refuse a call that only gives back: it waits for the breaker, or
-    goes on in the background.
+    Limits are checked first, then the circuit breaker, then the rate limit, so that a refused call
+    consumes nothing (REFUSE-1). The last two never refuse a release: it waits for the breaker, or
+    continues in the background.
     """
     state, config, op = turn.state, turn.config, event.op
     if event.timeout_ms < 0:
@@ -192,7 +189,7 @@ def _refuse(turn: Turn, event: Call) -> Refusal | None:
 
 
 def _breaker(turn: Turn, op: Any) -> Refusal | None:
-    """The breaker of the peer that the call would begin with."""
+    """Return a refusal if the call's first peer is blocked by its circuit breaker, else None."""
     if isinstance(op, GetGroup) and turn.config.degradation is Degradation.LOCAL_ONLY:
         return None
     target = DIRECTORY
@@ -220,14 +217,14 @@ def _cancel(turn: Turn, event: CancelCall) -> None:
 
 
 def hear(turn: Turn) -> None:
-    """Hand the news of this step to the calls they are for, in order."""
+    """Deliver this step's completions to their calls, in order."""
     while turn.news:
         news = turn.news.popleft()
         record = turn.state.calls.get(news.call)
         if record is not None:
             _hear(turn, record, news)
         elif isinstance(news.answer, a.ItemAnswer | a.BatchAnswer):
-            holds.give_back(turn, news.answer)  # ended by earlier news of the same step
+            holds.give_back(turn, news.answer)  # an earlier completion ended the call
 
 
 def _hear(turn: Turn, record: CallRecord, news: News) -> None:
@@ -242,9 +239,7 @@ def _hear(turn: Turn, record: CallRecord, news: News) -> None:
 
 
 def fall_back(turn: Turn) -> None:
-    """The directory can't be reached and the policy is to go on with what is near: don't wait for
-    pins.
-    """
+    """Switch the gets that wait for an unreachable directory to the near node (`LOCAL_ONLY`)."""
     for call in list(turn.state.calls):
         record = turn.state.calls[call]
         if isinstance(record.op, GetGroup) and record.step in ("seek", "pin", "await", "bring"):
@@ -252,11 +247,8 @@ def fall_back(turn: Turn) -> None:
     hear(turn)
 
 
-# ---- answers
-
-
 def told(turn: Turn, event: a.Told) -> None:
-    """The directory's answer to a query or session call."""
+    """Handle the directory's response to a query or a session message."""
     rpc.note_answer(turn, DIRECTORY)
     state = turn.state
     exchange = state.exchanges.get(event.token)
@@ -298,7 +290,7 @@ def told(turn: Turn, event: a.Told) -> None:
 
 
 def node_answered(turn: Turn, event: r.NodeAnswer) -> None:
-    """A node's answer to a request."""
+    """Handle a node's response to a request."""
     exchange = turn.state.exchanges.get(event.token)
     if exchange is None or exchange.target == DIRECTORY:
         return
@@ -326,16 +318,16 @@ def node_answered(turn: Turn, event: r.NodeAnswer) -> None:
 
 
 def _is_early(turn: Turn, exchange: Exchange, refusal: Refusal) -> bool:
-    """Whether the node may only not have heard yet of the copy that is given up.
+    """Whether a refused `AbortWrite` may have reached the node before the copy's reservation.
 
-    Then nobody would end the write.
+    Such an abort is retried, because nothing else would end the write.
     """
     unknown = isinstance(exchange.message, r.AbortWrite) and refusal.check == "copy_known"
     return unknown and turn.now < exchange.started + turn.config.reserve_wait_ms
 
 
 def go_on(turn: Turn) -> None:
-    """Less is under way to or from a node: who waits for that goes on, in order."""
+    """Resume, in order, the stalled calls of a node that now has fewer bytes in flight."""
     node = next(iter(turn.eased))
     del turn.eased[node]
     while node in turn.state.stalled and rpc.has_room(turn, node):
@@ -345,16 +337,14 @@ def go_on(turn: Turn) -> None:
         if isinstance(record.op, WriteBlocks):
             put.write_blocks(turn, record)
         else:
-            (put if isinstance(record.op, PutGroup) else get).fill(turn, record)
+            (put.fill if isinstance(record.op, PutGroup) else get.fill)(turn, record)
         hear(turn)
 
 
-# ---- time
-
-
 def timers(turn: Turn) -> None:
-    """Everything that is due, in a stated order: deadlines, pauses, numbers, exchanges, the
-    lease.
+    """Fire all due timers in a fixed order.
+
+    The order is call deadlines, pauses, command retries, exchange retries and lease renewal.
     """
     state, now = turn.state, turn.now
     for call in [call for call, record in state.calls.items() if record.deadline <= now]:
@@ -366,7 +356,7 @@ def timers(turn: Turn) -> None:
                 hear(turn)
     for call in [call for call, record in state.calls.items() if is_awake(record, now)]:
         record = state.calls[call]
-        (put if isinstance(record.op, PutGroup | BeginGroup) else get).wake(turn, record)
+        (put.wake if isinstance(record.op, PutGroup | BeginGroup) else get.wake)(turn, record)
     for sequence in [
         sequence for sequence, number in state.numbers.items() if number.timer.due <= now
     ]:
@@ -395,7 +385,7 @@ def is_awake(record: CallRecord, now: int) -> bool:
 
 def _overdue(turn: Turn, exchange: Exchange) -> None:
     if exchange.slot == "open" and not session.needed(turn) and not turn.state.queue:
-        # Nobody wants a session any more; the same token is used when somebody does.
+        # No call needs a session any more. The next attempt to open one reuses the token.
         rpc.drop(turn, exchange)
         session.stop_opening(turn)
     elif exchange.slot in ("seek", "refresh") and not routes.is_wanted(turn, exchange):
@@ -405,7 +395,7 @@ def _overdue(turn: Turn, exchange: Exchange) -> None:
 
 
 def next_alarm(turn: Turn) -> int | None:
-    """The earliest instant at which something is due; None when nothing is."""
+    """Return the time of the earliest timer, or None if no timer is set."""
     state = turn.state
     instants = [number.timer.due for number in state.numbers.values()]
     instants += [exchange.timer.due for exchange in state.exchanges.values()]

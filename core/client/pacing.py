@@ -1,6 +1,6 @@
-"""How often a client asks: a rate limit, pauses that grow, and a circuit breaker for each peer.
+"""Request pacing: a token bucket, exponential backoff and a per-peer circuit breaker.
 
-Pure functions on records.
+All functions are pure.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from pinfold.core.prng import below
 
 @define
 class TokenBucket:
-    """`level` thousandths at the instant `at_ms`; it fills up to a burst."""
+    """A token bucket. `level` is its content at time `at_ms`, in thousandths of a token."""
 
     level: int
     at_ms: int = 0
@@ -23,13 +23,17 @@ def full(burst: int) -> TokenBucket:
 
 
 def level_at(bucket: TokenBucket, now: int, per_s: int, burst: int) -> int:
-    """Thousandths of a token at `now`. A clock that seems to go back fills nothing."""
+    """Return the bucket's level at `now`, in thousandths of a token.
+
+    A clock that goes backward adds no tokens.
+    """
     return min(burst * 1000, bucket.level + max(0, now - bucket.at_ms) * per_s)
 
 
 def take(bucket: TokenBucket, now: int, per_s: int, burst: int) -> tuple[TokenBucket, int]:
-    """Take one token: `(bucket, 0)`; or the bucket as it was and the milliseconds until there is
-    one.
+    """Take one token and return `(new bucket, 0)`.
+
+    If the bucket is empty, return it unchanged with the milliseconds until the next token.
     """
     level = level_at(bucket, now, per_s, burst)
     if level >= 1000:
@@ -39,15 +43,13 @@ def take(bucket: TokenBucket, now: int, per_s: int, burst: int) -> tuple[TokenBu
 
 
 NEVER_MS = 3_600_000
-"""The wait that is told where a bucket does not fill at all; a call's deadline always comes
-first.
-"""
+"""The wait reported by a bucket that never refills. A call's deadline always comes first."""
 
 
 def backoff_ms(seed: int, attempt: int, base_ms: int, max_ms: int) -> tuple[int, int]:
-    """`(next seed, pause before repetition `attempt`)`: 1 to min(max, base * 2**attempt) ms.
+    """Return the next seed and a random delay before retry number `attempt`.
 
-    Never 0: a zero pause spins.
+    The delay is 1 to min(max_ms, base_ms * 2**attempt) ms. It is never 0, which would busy-loop.
     """
     bound = min(max_ms, base_ms << min(attempt, 32))
     seed, drawn = below(seed, max(1, bound))
@@ -74,9 +76,10 @@ class BreakerLimits:
 
 @define
 class Breaker:
-    """`open_until_ms` 0: closed.
+    """The circuit breaker of one peer. It is closed if `open_until_ms` is 0.
 
-    `opened` counts openings since the last answer. `probe_until_ms`: a probe is out.
+    `opened` counts how often it has opened since the peer's last response. A probe is in flight
+    until `probe_until_ms`.
     """
 
     failures: int = 0
@@ -90,20 +93,20 @@ CLOSED = Breaker()
 
 
 def phase(breaker: Breaker, now: int) -> str:
-    """`closed`, `open` or `half-open`."""
+    """Return the breaker's phase: `closed`, `open` or `half-open`."""
     if breaker.open_until_ms == 0:
         return "closed"
     return "open" if now < breaker.open_until_ms else "half-open"
 
 
 def held_until(breaker: Breaker, now: int) -> int:
-    """The instant before which nothing may be sent; 0 when something may be sent now."""
+    """Return the time until which the breaker blocks sending, or 0 if sending is allowed now."""
     until = max(breaker.open_until_ms, breaker.probe_until_ms)
     return until if until > now else 0
 
 
 def sent(breaker: Breaker, now: int, limits: BreakerLimits) -> Breaker:
-    """Something has been sent: in `half-open` that is the probe."""
+    """Return the breaker after a request was sent. When half-open, that request is the probe."""
     if breaker.open_until_ms == 0:
         return breaker
     return Breaker(
@@ -116,7 +119,10 @@ def sent(breaker: Breaker, now: int, limits: BreakerLimits) -> Breaker:
 
 
 def failed(breaker: Breaker, now: int, limits: BreakerLimits) -> Breaker:
-    """A time-out or an unreachable peer. Late time-outs of an open breaker change nothing."""
+    """Return the breaker after a timeout or a transport failure.
+
+    Late timeouts do not affect a breaker that is already open.
+    """
     if now < breaker.open_until_ms:
         return breaker
     if breaker.failed_at_ms >= 0 and now - breaker.failed_at_ms < limits.spacing_ms:

@@ -1,16 +1,19 @@
-"""`PutGroup`: become the one writer, write, and hear from the directory that the group can be read.
-Two round trips.
+"""`PutGroup`: become the only writer, write the blocks, and wait until the group is readable.
 
-    create --Created--> write, its end with the last blocks --readable--> Done(created)
-      ^ |  --Joined--> join --readable--> seek --Route--.       (a PIN instead of a route, if the
-           caller wants one)
-      | |  --Exists-------------------------------------+--> the same bytes? --> Done(not created),
-           or ManifestMismatch
-      | '--NoSpace----> pause --> create, under a new number: the old one was answered
-      '--- node lost, or the other writer gave up: each costs one of `put_attempts`
+A put normally takes two round trips.
 
-The directory tells without being asked (`Create.promise`); if nothing is heard, it is asked.
-Whatever goes wrong after `Created`: the node is told `AbortWrite`, and a PIN is released.
+    create --Created--> write (the last request also ends it) --readable--> Done(created)
+     ^ |---Joined---> join --readable--> seek or pin --.
+     | |---Exists--------------------------------------+--> compare manifests
+     | '---NoSpace--> pause --> create, with a new sequence number
+     '---- the node is lost, or the other writer aborts: uses one of `put_attempts`
+
+After a join, the put pins the group if the caller wants a pin, and otherwise looks it up. Equal
+manifests give `Done(not created)`, and different ones `ManifestMismatch`.
+
+The directory sends a notification when the group is readable (`Create.promise`), and is polled if
+none arrives. After any failure that follows `Created`, the client sends `AbortWrite` to the node
+and releases its pin.
 """
 
 from __future__ import annotations
@@ -43,12 +46,12 @@ from pinfold.core.ids import NO_COPY, CopyId, HoldId, NodeName, Peer, manifest_h
 LATER: Final = frozenset(
     {"NoSpace", "NodeNotReady", "TooManyHolds", "TooManyRecords", "Leaving", "RateLimited"}
 )
-"""The directory's refusals of a `Create` or `Pin` that time may cure; the deadline bounds it."""
+"""Temporary refusals of a `Create` or `Pin`, which is retried until the call's deadline."""
 
 LOST: Final = frozenset(
     {"Unreachable", "BreakerOpen", "StaleCopy", "Freeing", "TierFailed", "NotVerified"}
 )
-"""This copy will not be finished; another one may."""
+"""Failures after which this copy cannot be completed, but a new one may be."""
 
 
 def start(turn: Turn, record: CallRecord) -> None:
@@ -105,9 +108,9 @@ def create(turn: Turn, record: CallRecord) -> None:
 
 
 def _unreachable(turn: Turn) -> tuple[NodeName, ...]:
-    """Nodes that failed repeatedly since their last response.
+    """Return the nodes that have failed repeatedly since their last response.
 
-    The repeated `AbortWrite` of a failed put notices their return.
+    A failed put keeps resending `AbortWrite`, which detects when its node is back.
     """
     names, since = turn.state.node_names, turn.now - turn.config.background_ms
     failing = [
@@ -119,7 +122,7 @@ def _unreachable(turn: Turn) -> tuple[NodeName, ...]:
 
 
 def hear(turn: Turn, record: CallRecord, news: News) -> None:
-    """Something that this call waited for has come."""
+    """Advance a put after a response or a local failure."""
     answer = news.answer
     if record.stored is not None:
         redundancy.hear(turn, record, record.stored, news)
@@ -143,12 +146,10 @@ def hear(turn: Turn, record: CallRecord, news: News) -> None:
         _refused(turn, record, news, refusal_of(answer))
 
 
-# ---- writing
-
-
 def chunk_end(sizes: tuple[int, ...], start: int, bytes_max: int, blocks_max: int) -> int:
-    """The end of a chunk that starts at block `start`: at least one block, otherwise within both
-    limits.
+    """Return the end index of the write request that begins at block `start`.
+
+    A request has at least one block, and otherwise stays within both limits.
     """
     end, total = start + 1, sizes[start]
     while end < min(len(sizes), start + blocks_max) and total + sizes[end] <= bytes_max:
@@ -196,7 +197,7 @@ def _created(turn: Turn, record: CallRecord, answer: a.Created) -> None:
 
 
 def _listen(turn: Turn, record: CallRecord, copy: CopyId) -> None:
-    """The directory has promised to tell when the copy can be read, or that it has ended."""
+    """Wait for the directory's promised notification that the copy is readable or was aborted."""
     after_ms = turn.config.await_slice_ms
     await_end(
         turn,
@@ -210,17 +211,17 @@ def _listen(turn: Turn, record: CallRecord, copy: CopyId) -> None:
 
 
 def fill(turn: Turn, record: CallRecord) -> None:
-    """Keep `write_window` chunks on their way.
+    """Keep `write_window` write requests in flight.
 
-    The write ends with the last one; if the node has not got them all by then, it is ended when
-    they are written.
+    The last request also ends the write. If the node was still missing blocks at that point,
+    `EndWrite` is sent once all requests are acknowledged.
     """
     op, config = _op(record), turn.config
     sizes, node, copy, route = op.spec.sizes, record.writing, record.copy, record.route
     assert node is not None
     assert copy is not None
     assert route is not None
-    under_way = len(record.tokens) - 1  # the promise is the other one
+    under_way = len(record.tokens) - 1  # one token is the promised notification
     if record.cursor >= len(sizes) and not under_way:
         turn.update(record, step="end")
         rpc.ask(
@@ -258,20 +259,17 @@ def _ended(turn: Turn, record: CallRecord, answer: r.WriteEnded) -> None:
         return
     _sample(turn, record, record.route)
     for token in record.tokens:
-        if token != record.promise:  # a chunk whose answer was lost: it is there
+        if token != record.promise:  # a write request whose acknowledgment was lost
             rpc.drop(turn, turn.state.exchanges[token])
     turn.update(record, step="await")
     rpc.hurry(turn, record.promise, turn.config.attempt_ms)
 
 
 def _sample(turn: Turn, record: CallRecord, route: a.Route) -> None:
-    """Time the write at its first confirmation, from the node or from the directory."""
+    """Record the write's duration at its first confirmation, from the node or the directory."""
     if record.write_began is not None:
         slow_nodes.note_write(turn, route.node, route.size_bytes, record.write_began)
         record.write_began = None
-
-
-# ---- waiting until it is readable
 
 
 def _joined(turn: Turn, record: CallRecord, answer: a.Joined) -> None:
@@ -290,7 +288,7 @@ def _awaited(turn: Turn, record: CallRecord, answer: a.Awaited, news: News) -> N
     if answer.outcome == "timeout":
         await_end(turn, record, "readable", op.spec.group, record.copy or NO_COPY)
     elif answer.outcome != "readable" and record.step == "join" and record.avoid:
-        # It was our own, most likely, and is over because we have said so.
+        # The joined write was most likely this call's previous attempt, which it aborted.
         sleep(turn, let_go(turn, record))
     elif answer.outcome != "readable":
         _again(turn, record, Refusal("Unreadable", f"the write has ended: {answer.reason.name}"))
@@ -309,7 +307,9 @@ def _awaited(turn: Turn, record: CallRecord, answer: a.Awaited, news: News) -> N
 
 
 def _there(turn: Turn, record: CallRecord, route: a.Route, news: News) -> None:
-    """Somebody else has written it. That is a success only if these are our bytes."""
+    """Finish a put whose group another client has written. It succeeds only if the data is
+    equal.
+    """
     if route.manifest == _manifest(_op(record)):
         _done(turn, record, route.copy, False, news)
     else:
@@ -331,9 +331,6 @@ def _done(turn: Turn, record: CallRecord, copy: CopyId, created: bool, news: New
     (redundancy.start if op.copies > 1 else finish)(
         turn, record, Done(done, news.term, news.revision)
     )
-
-
-# ---- when it does not go straight
 
 
 def _refused(turn: Turn, record: CallRecord, news: News, refusal: Refusal) -> None:
@@ -366,7 +363,9 @@ def _refused(turn: Turn, record: CallRecord, news: News, refusal: Refusal) -> No
 
 
 def _is_unheard(turn: Turn, record: CallRecord, refusal: Refusal) -> bool:
-    """Whether the node may only not have heard of the copy yet."""
+    """Whether the refusal may only mean that the copy's reservation has not reached the node
+    yet.
+    """
     return (
         refusal.reason == "StaleCopy"
         and refusal.check != "not_failed"
@@ -375,9 +374,7 @@ def _is_unheard(turn: Turn, record: CallRecord, refusal: Refusal) -> bool:
 
 
 def _repeat(turn: Turn, record: CallRecord, node: Peer, news: News) -> None:
-    """The node does not know the copy yet: the directory's order is slower than its answer to us
-    was. Write again.
-    """
+    """Resend a write request that reached the node before the directory's reservation did."""
     pause = turn.backoff(record.waits)
     record = turn.update(record, waits=record.waits + 1)
     message = evolve(news.message, token=turn.token())
@@ -385,10 +382,11 @@ def _repeat(turn: Turn, record: CallRecord, node: Peer, news: News) -> None:
 
 
 def _again(turn: Turn, record: CallRecord, refusal: Refusal, news: News | None = None) -> None:
-    """End this attempt and start over with a new `Create`.
+    """Abort this attempt and start over with a new `Create`.
 
-    The directory answers `Joined` until it has ended the old write; the call then waits for that
-    end. It hears of the node, too: that may be out of our reach, or not know the copy yet.
+    The directory responds with `Joined` until it has ended the old write, and the call then waits
+    for that end. The `Create` also names the failed node in `avoid`, because that node may be
+    unreachable from this client, or may not have the reservation yet.
     """
     unsure = record.unsure and not _settles(refusal, news)
     avoid = (
@@ -413,8 +411,8 @@ def _again(turn: Turn, record: CallRecord, refusal: Refusal, news: News | None =
 def _settles(refusal: Refusal, news: News | None) -> bool:
     """Whether `refusal` proves that the write did not become readable.
 
-    Silence proves nothing; nor does the answer to what was asked twice: the first time it may have
-    been done, and be over.
+    A timeout proves nothing. Neither does the refusal of a resent request, because the original may
+    have succeeded and ended the write.
     """
     twice = news is not None and news.repeated
     return (
@@ -423,15 +421,12 @@ def _settles(refusal: Refusal, news: News | None) -> bool:
 
 
 def wake(turn: Turn, record: CallRecord) -> None:
-    """The pause is over."""
+    """Resume a put after a pause: create the group again, or request the next replica."""
     (create if record.stored is None else redundancy.request)(turn, record)
 
 
-# ---- some blocks at a time
-
-
 def write_blocks(turn: Turn, record: CallRecord) -> None:
-    """Send them as soon as there is room on the way."""
+    """Send the blocks of a `WriteBlocks` call as soon as the node's flow control window allows."""
     op = record.op
     assert isinstance(op, WriteBlocks)
     node, copy = op.begun.address, op.begun.copy

@@ -1,5 +1,6 @@
-"""The last phase of a put with `copies` above 1: request replicas until the directory confirms that
-enough are readable.
+"""The last phase of a put with `copies` above 1.
+
+The client requests replicas until the directory confirms that enough copies are readable.
 """
 
 from __future__ import annotations
@@ -33,9 +34,9 @@ CAUSES: Final = {
 
 
 def start(turn: Turn, record: CallRecord, stored: Done) -> None:
-    """The first copy is readable.
+    """Start replicating a group whose first copy has become readable.
 
-    A failure from here on leaves it in the cache, and releases the caller's pin.
+    A later failure leaves that copy in the cache, and releases the caller's pin.
     """
     turn.update(
         let_go(turn, record),

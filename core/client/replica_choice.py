@@ -1,5 +1,6 @@
-"""Spreads reads over a group's copies, and refreshes busy routes in the background to learn of new
-replicas.
+"""Spreads reads over a group's copies.
+
+Frequently used routes are refreshed in the background to discover new replicas.
 """
 
 from __future__ import annotations
@@ -23,7 +24,10 @@ SUSPECT_MS: Final = 10_000
 
 
 def choose(turn: Turn, route: Route) -> Route:
-    """The route to a random copy, with the others as its `replicas`."""
+    """Return a route to a random copy, with the other copies as its `replicas`.
+
+    Copies on nodes that have failed recently are avoided.
+    """
     state, since = turn.state, turn.now - SUSPECT_MS
     copies = (Replica(route.copy, route.node, route.address, route.tier), *route.replicas)
     suspects = [peer for peer, breaker in state.breakers.items() if breaker.failed_at_ms >= since]
@@ -35,7 +39,7 @@ def choose(turn: Turn, route: Route) -> Route:
 
 
 def next_copy(route: Route) -> Route:
-    """The route to the first of `replicas`, without the present copy."""
+    """Return a route to the first of `route.replicas`, dropping the current copy."""
     first = route.replicas[0]
     return evolve(
         route,
@@ -48,7 +52,7 @@ def next_copy(route: Route) -> Route:
 
 
 def discard(turn: Turn, failed: Route) -> None:
-    """Remove a copy from the cached route, if that has others."""
+    """Remove a failed copy from the cached route, if that route lists other copies."""
     cached = turn.state.routes.get(failed.group)
     if cached is not None and cached.route.replicas:
         route = evolve(
@@ -61,9 +65,9 @@ def discard(turn: Turn, failed: Route) -> None:
 
 
 def note_read(turn: Turn, cached: CachedRoute) -> None:
-    """Count a read of a cached route.
+    """Count a read of a cached route, and send the background refresh when it is due.
 
-    No read waits for the refresh, and a lost one is not repeated.
+    No read waits for the refresh, and a lost refresh is not resent.
     """
     state, config, reads = turn.state, turn.config, cached.reads + 1
     if (

@@ -1,9 +1,8 @@
-"""What the client believes about places (hints, never facts), and what it advises when nothing can
-be read.
+"""The route cache, batched route lookups, and the degradation advice for failed calls.
 
-A route is stamped with `(term, revision)`; an older one never replaces a newer one (monotonic
-reads). A wrong one costs a bounded number of attempts (ROUTE-1) and never wrong bytes: a node that
-does not have the copy says so.
+A route is only a hint, stamped with `(term, revision)`. An older route never replaces a newer one
+(monotonic reads). A stale route costs a bounded number of attempts (ROUTE-1) and never yields wrong
+data, because a node refuses to read a copy that it does not have.
 """
 
 from __future__ import annotations
@@ -27,11 +26,9 @@ from pinfold.core.client.state import (
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import NO_COPY, CopyId, GroupId, NodeName
 
-# ---- the cache
-
 
 def remember(turn: Turn, route: a.Route, near: NodeName, term: int, revision: int) -> None:
-    """Keep a route, unless a newer one is known; the least recently used one makes room."""
+    """Cache a route unless a newer one is cached. A full cache evicts the least recently used."""
     known = turn.state.routes.get(route.group)
     if known is not None and (known.term, known.revision) > (term, revision):
         return
@@ -40,9 +37,10 @@ def remember(turn: Turn, route: a.Route, near: NodeName, term: int, revision: in
 
 
 def _keep(turn: Turn, table: OrderedDict[GroupId, Any], group: GroupId, value: Any) -> None:
-    """As the most recent.
+    """Store `value` as the most recently used entry, evicting the oldest if the table is full.
 
-    An entry is replaced where it is: other threads look at it (`is_news`), and may not miss it.
+    The entry is replaced in place because other threads read the table (`is_copy_current`) and must
+    never find it missing.
     """
     table[group] = value
     table.move_to_end(group)
@@ -51,7 +49,7 @@ def _keep(turn: Turn, table: OrderedDict[GroupId, Any], group: GroupId, value: A
 
 
 def recall(turn: Turn, group: GroupId) -> CachedRoute | None:
-    """The cached route of a group; it is now the most recently used."""
+    """Return a group's cached route and mark it as most recently used, or return None."""
     found = turn.state.routes.get(group)
     if found is not None:
         turn.state.routes.move_to_end(group)
@@ -59,9 +57,9 @@ def recall(turn: Turn, group: GroupId) -> CachedRoute | None:
 
 
 def forget(turn: Turn, group: GroupId, copy: CopyId = NO_COPY) -> None:
-    """Drop the route (of this copy, if one is named).
+    """Drop a group's cached route. If `copy` is given, drop it only if it lists that copy.
 
-    What it led to is still the oldest that may be read.
+    The route's copy is remembered as the oldest one that may still be read.
     """
     known = turn.state.routes.get(group)
     if known is not None and (
@@ -72,11 +70,12 @@ def forget(turn: Turn, group: GroupId, copy: CopyId = NO_COPY) -> None:
 
 
 def is_news(state: ClientState, group: GroupId, copy: CopyId) -> bool:
-    """May this copy, which lies at hand, be read without asking anybody? Not if this client knows
-    that there was a newer one.
+    """Whether a copy found in local memory may be read without asking the directory.
 
-    Other threads ask this in the middle of a step. A group that changes tables is in the new one
-    before it leaves the old one.
+    It may not if this client has seen a newer copy.
+
+    Other threads call this in the middle of a step. That is safe because a group that moves between
+    `state.routes` and `state.left` is added to one table before it is removed from the other.
     """
     before = state.left.get(group, 0)
     known = state.routes.get(group)
@@ -91,7 +90,7 @@ def _is_replica(route: a.Route, copy: CopyId) -> bool:
 
 
 def learn(turn: Turn, body: c.Body, answer: a.ItemAnswer, term: int) -> None:
-    """What the answer to a command says about places."""
+    """Update the route cache from a command's response."""
     near: NodeName = getattr(body, "near", NodeName(""))
     if isinstance(answer, a.Pinned | a.Exists):
         remember(turn, answer.route, near, term, answer.revision)
@@ -106,17 +105,17 @@ def learn(turn: Turn, body: c.Body, answer: a.ItemAnswer, term: int) -> None:
         forget(turn, answer.group, answer.copy)
 
 
-# ---- asking for routes
-
-
 def seek(turn: Turn, record: CallRecord, group: GroupId, near: NodeName) -> None:
-    """Have the directory asked for a route, together with whoever wants one in this step."""
+    """Queue a route lookup, to be batched with the other lookups of this step."""
     turn.update(record, step="seek", sleep_until=0)
     turn.seeking.setdefault(near, []).append((record.call, group))
 
 
 def ask_for_routes(turn: Turn) -> None:
-    """One `Locate` for all. Reads are not noted there: the nodes tell of them."""
+    """Send this step's queued lookups as shared `Locate` queries.
+
+    The queries do not count as accesses, because nodes report the reads.
+    """
     size = turn.config.locate_max
     for near, seekers in turn.seeking.items():
         wanted = [
@@ -137,7 +136,7 @@ def ask_for_routes(turn: Turn) -> None:
 
 
 def is_wanted(turn: Turn, exchange: Exchange) -> bool:
-    """Whether a call still waits for this `Locate`."""
+    """Whether any call is still waiting for this `Locate`."""
     calls = turn.state.calls
     return any(
         call in calls and calls[call].sought == exchange.token for call, _ in exchange.sharers
@@ -145,7 +144,7 @@ def is_wanted(turn: Turn, exchange: Exchange) -> bool:
 
 
 def found(turn: Turn, exchange: Exchange, answer: a.QueryAnswer, term: int, revision: int) -> None:
-    """The answer to a shared `Locate`, for each call that still waits for it."""
+    """Deliver the response to a shared `Locate` to each call that is still waiting for it."""
     told: dict[GroupId, Any] = {}
     if isinstance(answer, a.Located):
         told = {route.group: route for route in answer.routes} | {
@@ -160,10 +159,8 @@ def found(turn: Turn, exchange: Exchange, answer: a.QueryAnswer, term: int, revi
             )
 
 
-# ---- degradation
-
 UNREACHED: Final = frozenset({"Unreachable", "BreakerOpen", "DeadlineReached", "AttemptsUsed"})
-"""The directory or the node could not be reached in time."""
+"""Failures in which the directory or the node could not be reached in time."""
 
 UNREADABLE: Final = frozenset(
     {
@@ -181,14 +178,14 @@ UNREADABLE: Final = frozenset(
         "MoveInProgress",
     }
 )
-"""It was reached, and there is nothing to read now."""
+"""Failures in which the peer responded, but the group is not readable now."""
 
 
 def degrade(mode: Degradation, refusal: Refusal, definite: bool, reading: bool) -> Failed:
-    """The failure that a caller is told, with the configured advice.
+    """Build the failure that the caller receives, with the degradation mode's advice.
 
-    `Degraded` says that nothing has happened, so it never takes the place of a failure whose
-    outcome is not known.
+    `Degraded` implies that the call had no effect, so it never replaces a failure whose outcome is
+    unknown.
     """
     if refusal.reason == "Recompute":
         return Failed(refusal, definite, "recompute")

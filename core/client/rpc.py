@@ -1,9 +1,8 @@
-"""One step of the client machine in the making, and messages that are repeated until they are
-answered.
+"""The context of one client step, and requests that are resent until they are answered.
 
-`Turn` is what the functions of the client's modules share during one step. They never call upwards:
-what a call should hear goes into `news`, which the door (`core/client/machine.py`) hands to the
-call's own functions.
+The client's modules share a `StepContext` during one step. Lower layers never call higher ones:
+they append a `Completion` to `completions`, and `core/client/machine.py` delivers it to the call's
+handler.
 """
 
 from __future__ import annotations
@@ -30,21 +29,21 @@ from pinfold.core.ids import GroupId, NodeName, Peer
 from pinfold.core.limits import THROTTLED
 
 LINE_MAX: Final = 5
-"""For how many usual attempts the answer of a busy node is waited for."""
+"""How many `node_attempt_ms` periods a request waits for a busy node before it is resent."""
 FLIGHT_REQUESTS_MAX: Final = 512
-"""Reads and writes in flight per node: however small, each counts as this fraction of
-`flight_bytes_max`.
+"""Maximum reads and writes in flight per node.
+
+Each request, however small, counts as at least this fraction of `flight_bytes_max`.
 """
 DIRECTORY = Peer("")
-"""As a target: whichever of the configured addresses is in use when the message leaves."""
+"""A target that stands for whichever directory address is in use when the message is sent."""
 
 
 @define
 class News:
-    """Something that `call` waited for: an answer of a directory or node, or a `Refusal` that was
-    made here.
+    """A result that `call` was waiting for: a directory or node response, or a local `Refusal`.
 
-    `definite` None: as the refusal's reason says.
+    If `definite` is None, the refusal's reason decides whether the call certainly had no effect.
     """
 
     call: CallId
@@ -52,17 +51,17 @@ class News:
     answer: Any
     definite: bool | None = None
     message: Any = None
-    """What was asked, for answers of a node."""
+    """The request that this completion answers, or None."""
     repeated: bool = False
-    """It was asked more than once: an earlier answer may have been lost."""
+    """Whether the request was resent, so that an earlier response may have been lost."""
     size: int = 0
-    """The payload that was sent or asked for, in bytes."""
+    """The payload that was sent or requested, in bytes."""
     term: int = 0
     revision: int = 0
 
 
 class Turn:
-    """State, configuration and time of one step, and what is to leave."""
+    """The state, configuration and time of one step, and the outputs collected so far."""
 
     __slots__ = ("config", "eased", "news", "now", "replies", "seeking", "sends", "state")
 
@@ -72,11 +71,9 @@ class Turn:
         self.now = now
         self.news: deque[News] = deque()
         self.seeking: dict[NodeName, list[tuple[CallId, GroupId]]] = {}
-        """Calls that want a route, by the node that they would rather read from: they are asked for
-        together.
-        """
+        """Calls that need a route, grouped by preferred node. Each group shares a `Locate`."""
         self.eased: dict[Peer, None] = {}
-        """Nodes to and from which less is under way than before."""
+        """Nodes with stalled calls whose bytes in flight have decreased during this step."""
         self.sends: list[Send] = []
         self.replies: list[Reply] = []
 
@@ -88,20 +85,21 @@ class Turn:
         return f"{self.config.boot}.{self.state.tokens}"
 
     def backoff(self, attempt: int) -> int:
-        """A pause in milliseconds before repetition `attempt`, drawn from the seed."""
+        """Return a random delay in ms before retry number `attempt`, and advance the seed."""
         self.state.random, pause = pacing.backoff_ms(
             self.state.random, attempt, self.config.backoff_ms, self.config.backoff_max_ms
         )
         return pause
 
     def wake(self, at: int) -> None:
-        """Something is due at `at`."""
+        """Make sure that the next alarm is no later than `at`."""
         if self.state.alarm is None or at < self.state.alarm:
             self.state.alarm = at
 
     def update(self, record: CallRecord, **changes: Any) -> CallRecord:
-        """The record of a call, changed where it is: a call changes often, and a state is seldom
-        copied.
+        """Set fields of a call's record in place, and return the record.
+
+        Records are mutated because calls change often and the state is rarely copied.
         """
         for name, value in changes.items():
             setattr(record, name, value)
@@ -111,6 +109,7 @@ class Turn:
         self.replies.append(Reply(cast(Peer, call), message))
 
     def peer(self, target: Peer) -> Peer:
+        """Return the address of `target`, replacing `DIRECTORY` with the address in use."""
         return (
             target or self.config.directories[self.state.directory % len(self.config.directories)]
         )
@@ -119,17 +118,14 @@ class Turn:
         self.sends.append(Send(self.peer(target), message))
 
 
-# ---- breakers
-
-
 def held_until(turn: Turn, target: Peer) -> int:
-    """The instant before which the breaker lets nothing through to `target`; 0: now."""
+    """Return the time until which the circuit breaker blocks `target`, or 0 if it does not."""
     found = turn.state.breakers.get(turn.peer(target))
     return 0 if found is None else pacing.held_until(found, turn.now)
 
 
 def is_open(turn: Turn, target: Peer) -> bool:
-    """Whether calls to `target` are held back altogether; not so while a probe is out."""
+    """Whether the circuit breaker of `target` is open. False while it is half-open."""
     found = turn.state.breakers.get(turn.peer(target))
     return found is not None and pacing.phase(found, turn.now) == "open"
 
@@ -142,7 +138,7 @@ def note_sent(turn: Turn, target: Peer) -> None:
 
 
 def note_answer(turn: Turn, target: Peer) -> None:
-    """An answer of any kind: the peer is alive."""
+    """Close the peer's circuit breaker: any response proves that the peer is alive."""
     turn.state.breakers.pop(turn.peer(target), None)
     heard = turn.state.heard
     if target:
@@ -153,9 +149,9 @@ def note_answer(turn: Turn, target: Peer) -> None:
 
 
 def note_failure(turn: Turn, target: Peer) -> None:
-    """A time-out, or the wire's word.
+    """Count a timeout or transport failure against the peer's circuit breaker.
 
-    Among several addresses of a directory the next one is used from now on.
+    If the directory has several addresses, switch to the next one.
     """
     peer = turn.peer(target)
     breakers = turn.state.breakers
@@ -170,13 +166,10 @@ def note_failure(turn: Turn, target: Peer) -> None:
         turn.state.directory = (turn.state.directory + 1) % len(turn.config.directories)
 
 
-# ---- timers
-
-
 def fire(turn: Turn, timer: Timer, target: Peer, attempt_ms: int) -> tuple[Timer, bool]:
-    """`timer` is due: the timer from now on, and whether to send now.
+    """Handle a due retry timer. Return the next timer, and whether to send now.
 
-    Breaker and retry budget only put it off.
+    The circuit breaker and the retry budget only delay the send.
     """
     if timer.waiting:
         note_failure(turn, target)
@@ -197,21 +190,18 @@ def fire(turn: Turn, timer: Timer, target: Peer, attempt_ms: int) -> tuple[Timer
 
 
 def again(turn: Turn, timer: Timer, after_ms: int = 0) -> Timer:
-    """Send once more after a pause of at least `after_ms`."""
+    """Return a timer that resends after a backoff of at least `after_ms`."""
     return Timer(turn.now + max(after_ms, turn.backoff(timer.attempts)), timer.attempts)
 
 
 def later(turn: Turn, timer: Timer, refusal: Refusal) -> Timer:
-    """Send again after a temporary refusal.
+    """Return a timer that resends after a temporary refusal.
 
-    Being throttled is no failure, so it uses no attempt and no retry budget.
+    Throttling is not a failure, so it uses no attempt and no retry budget.
     """
     if refusal.check == THROTTLED:
         return Timer(turn.now + max(1, refusal.retry_after_ms))
     return again(turn, timer, refusal.retry_after_ms)
-
-
-# ---- exchanges
 
 
 def ask(
@@ -227,9 +217,11 @@ def ask(
     size: int = 0,
     sharers: tuple[tuple[CallId, GroupId], ...] = (),
 ) -> bool:
-    """Send a message whose token is set, now (or in `after_ms`, or as soon as the breaker lets it
-    through), and again until it is answered. `extra_ms`: how much longer than usual the answer may
-    take. False: a node's breaker says no, and so do the news.
+    """Send a request that already has its token, and resend it until it is answered.
+
+    The first send waits for `after_ms` and for the circuit breaker. `extra_ms` extends the response
+    timeout. Return False if a node's circuit breaker is open; the owner then also receives a
+    completion with the refusal.
     """
     timer = Timer(turn.now + after_ms)
     size = size and max(size, turn.config.flight_bytes_max // FLIGHT_REQUESTS_MAX)
@@ -263,9 +255,9 @@ def ask(
 
 
 def _is_in_vain(turn: Turn, exchange: Exchange) -> bool:
-    """Whether a node's breaker ends the exchange.
+    """Whether a node's open circuit breaker fails the exchange immediately.
 
-    What nobody waits for has the time to go when it lets something through.
+    A background exchange does not fail: it waits until the breaker lets a request through.
     """
     return (
         exchange.target != DIRECTORY
@@ -275,9 +267,10 @@ def _is_in_vain(turn: Turn, exchange: Exchange) -> bool:
 
 
 def _is_in_line(turn: Turn, exchange: Exchange) -> bool:
-    """Whether the bytes that were asked for are behind others on a busy network: their node goes on
-    answering. To ask again would make the line longer; but not for ever, as the request may be
-    lost.
+    """Whether an overdue transfer is probably queued behind others on a busy network.
+
+    That is assumed while its node keeps answering other requests, and resending would then only add
+    load. The wait is bounded, because the request may have been lost.
     """
     heard, most_ms = turn.state.heard.get(exchange.target), LINE_MAX * turn.config.node_attempt_ms
     is_alive = heard is not None and heard > turn.now - turn.config.node_attempt_ms
@@ -289,7 +282,7 @@ def _is_in_line(turn: Turn, exchange: Exchange) -> bool:
 
 
 def has_room(turn: Turn, target: Peer) -> bool:
-    """Whether one more chunk may be under way to or from a node."""
+    """Whether the node's flow control window allows another read or write request."""
     return turn.state.flights.get(target, 0) < turn.config.flight_bytes_max
 
 
@@ -311,17 +304,17 @@ def _arm(turn: Turn, exchange: Exchange, timer: Timer) -> None:
 
 
 def hurry(turn: Turn, token: str, after_ms: int) -> None:
-    """What was to be sent later is to be sent in `after_ms`."""
+    """Reschedule a delayed request so that it is sent in `after_ms`."""
     exchange = turn.state.exchanges.get(token)
     if exchange is not None and not exchange.timer.waiting:
         _arm(turn, exchange, Timer(turn.now + after_ms, exchange.timer.attempts))
 
 
 def overdue(turn: Turn, exchange: Exchange) -> None:
-    """The exchange's timer has come.
+    """Handle an exchange's due timer: resend, keep waiting or fail.
 
-    One with a node ends after `node_attempts`, unless nobody waits for it: that has its time to go.
-    One with the directory ends when its owner does.
+    A call's exchange with a node fails after `node_attempts`. A background exchange continues until
+    `give_up_at`. An exchange with the directory ends when its owner does.
     """
     if exchange.give_up and turn.now >= exchange.give_up:
         drop(turn, exchange)
@@ -345,7 +338,7 @@ def _fail(turn: Turn, exchange: Exchange, refusal: Refusal) -> None:
 
 
 def drop(turn: Turn, exchange: Exchange) -> None:
-    """Forget it; a late answer will find nothing."""
+    """Remove an exchange, so that a late response is ignored."""
     del turn.state.exchanges[exchange.token]
     if exchange.size:
         flights, target = turn.state.flights, exchange.target
@@ -360,7 +353,9 @@ def drop(turn: Turn, exchange: Exchange) -> None:
 
 
 def put_off(turn: Turn, exchange: Exchange, refusal: Refusal | None = None) -> None:
-    """The peer said `later`: send it again after a pause."""
+    """Schedule a resend after a temporary refusal, or after an outdated response (`refusal`
+    None).
+    """
     _arm(
         turn,
         exchange,
@@ -373,7 +368,10 @@ def put_off(turn: Turn, exchange: Exchange, refusal: Refusal | None = None) -> N
 
 
 def unreachable(turn: Turn, peer: Peer) -> None:
-    """The wire's word: don't wait for answers of `peer`, send again after the pause."""
+    """Handle the transport's report that `peer` is unreachable.
+
+    Requests to the peer stop waiting for a response, and are resent after a backoff.
+    """
     to_directory = peer == turn.peer(DIRECTORY)
     note_failure(turn, DIRECTORY if to_directory else peer)
     for exchange in list(turn.state.exchanges.values()):
@@ -388,7 +386,7 @@ def unreachable(turn: Turn, peer: Peer) -> None:
 
 
 def returned(turn: Turn, peer: Peer) -> None:
-    """The wire's word: what pauses because `peer` was away is sent now."""
+    """Handle the transport's report that `peer` is back: resend its delayed requests now."""
     state, directories = turn.state, turn.config.directories
     if peer in directories:
         state.directory = directories.index(peer)

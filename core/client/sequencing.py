@@ -1,11 +1,13 @@
-"""The client's side of exactly once, in order (rule 1): its numbers.
+"""Sequence numbers: the client's side of "Exactly-once, ordered commands" in protocol.md.
 
-A command waits in `queue` without a number until the session is open and the window and the breaker
-let it through. Those that wait together share a number, and so a message and a commit. Until then a
-command surely has not happened; after that its number is repeated until it is answered. If all its
-calls end first (deadline, cancel), the number goes on as a `Cancel` in the background, and a hold
-that the answer brings is released: nothing leaks. A command that only gives back is not cancelled:
-it goes on as it is.
+A command waits in `queue` until the session is open and the window and circuit breaker allow
+sending. Commands that wait together share one sequence number, and so one message and one commit. A
+queued command has certainly had no effect. Once it has a sequence number, it is resent until it is
+answered.
+
+If all its calls end first (by deadline or cancellation), a `Cancel` is sent in the background under
+the same number, and any hold in the response is released, so nothing leaks. A release is never
+canceled: it continues unchanged in the background.
 """
 
 from __future__ import annotations
@@ -30,20 +32,19 @@ from pinfold.core.evolve import evolve
 from pinfold.core.limits import THROTTLED
 
 DOUBTFUL: Final = frozenset({"TooLarge", "WrongShard", "BadRequest", "NotStored"})
-"""These refusals may come from before the sequence check. Then the number is still unused, and no
-later one could be applied. A `Cancel` ends it, used or not.
+"""Refusals that the directory may issue before it checks the sequence number.
+
+The number would then stay unused and block all later ones. A `Cancel` consumes it in either case.
 """
 
 GIVES_BACK: Final = (c.Unpin, c.Unref, c.ReleaseRequest)
 
 
 def gives_back(body: c.Body | c.Batch) -> bool:
+    """Whether a command, or every item of a batch, only releases holds."""
     if isinstance(body, c.Batch):
         return all(isinstance(item, GIVES_BACK) for item in body.items)
     return isinstance(body, GIVES_BACK)
-
-
-# ---- queueing and sending
 
 
 def submit(turn: Turn, owner: CallId, slot: str, body: c.Body | c.Batch) -> None:
@@ -53,7 +54,10 @@ def submit(turn: Turn, owner: CallId, slot: str, body: c.Body | c.Batch) -> None
 
 
 def pump(turn: Turn) -> None:
-    """Give numbers to what waits, as far as session, window and breaker allow."""
+    """Assign sequence numbers to queued commands and send them.
+
+    Stop when the session, the window or the circuit breaker does not allow more.
+    """
     state = turn.state
     if not (state.releases or state.queue) or state.session.phase is SessionPhase.CLOSING:
         return
@@ -79,9 +83,10 @@ def pump(turn: Turn) -> None:
 
 
 def _next_items(turn: Turn) -> tuple[Queued, ...]:
-    """What gets the next number.
+    """Dequeue the commands that will share the next sequence number.
 
-    What gives back goes first, and by itself: it is taken when other commands are not.
+    Releases go first and are never mixed with other commands, because the directory accepts
+    releases even when it refuses the others.
     """
     state, config = turn.state, turn.config
     items: list[Queued] = []
@@ -112,7 +117,7 @@ def _arm(turn: Turn, number: Numbered, timer: Timer) -> None:
 
 
 def overdue(turn: Turn, number: Numbered) -> None:
-    """The number's timer has come: send it, or put it off."""
+    """Handle a pending command's due timer: send it, delay it or abandon the session."""
     if number.give_up and turn.now >= number.give_up:
         abandon_session(turn)
         return
@@ -130,10 +135,10 @@ def _transmit(turn: Turn, number: Numbered) -> None:
 
 
 def leave(turn: Turn, sequence: int, owner: CallId) -> None:
-    """This call does not wait for the number any more.
+    """Detach a call from the sequence number that it was waiting for.
 
-    When none does, make sure that nothing happens under it, or learn what has; but what only gives
-    back is wanted, late or not.
+    When no call is left, a `Cancel` either prevents the command or reveals its result. A release is
+    not canceled, because it is still needed even if late.
     """
     number = turn.state.numbers[sequence]
     items = tuple(
@@ -145,15 +150,15 @@ def leave(turn: Turn, sequence: int, owner: CallId) -> None:
 
 
 def _go_on_alone(turn: Turn, number: Numbered, *, cancelled: bool) -> None:
-    """In the background."""
+    """Keep resending a command that has no waiting calls, as a `Cancel` if `cancelled`."""
     items = tuple([evolve(item, owner=BACKGROUND) for item in number.items])
     number = evolve(
         number, items=items, cancelled=cancelled, give_up=turn.now + turn.config.background_ms
     )
     turn.state.numbers[number.sequence] = number
     if cancelled and not rpc.held_until(turn, DIRECTORY):
-        # The first Cancel is not a repetition: it takes nothing from the retry budget, and leaves
-        # at once.
+        # The first `Cancel` is not a retry: it is sent immediately and does not use the retry
+        # budget.
         _arm(
             turn,
             number,
@@ -164,9 +169,9 @@ def _go_on_alone(turn: Turn, number: Numbered, *, cancelled: bool) -> None:
 
 
 def send_apart(turn: Turn, event: SendApart) -> None:
-    """Nothing of this number has left: its commands get numbers of their own.
+    """Requeue each command of an unsendable batch, to get a sequence number of its own.
 
-    One that had such a number is over.
+    A command that was already alone is not retried.
     """
     number = turn.state.numbers.get(event.sequence)
     if number is None or number.cancelled:
@@ -181,9 +186,7 @@ def send_apart(turn: Turn, event: SendApart) -> None:
 
 
 def unqueue(turn: Turn, owner: CallId) -> None:
-    """Nobody waits for this queued command any more: it never happens, unless it gives something
-    back.
-    """
+    """Remove a call's queued commands. Releases stay in the queue as background work."""
     queue = turn.state.queue
     for index in [index for index, item in enumerate(queue) if item.owner == owner]:
         item = queue[index]
@@ -194,18 +197,13 @@ def unqueue(turn: Turn, owner: CallId) -> None:
 
 
 def will_happen(turn: Turn, record: CallRecord) -> bool:
-    """Whether what the call has asked for may still happen, or have happened, when nobody waits for
-    it any more.
-    """
+    """Whether the call may have taken effect, or still may, if it is abandoned now."""
     goes_on = record.queued and isinstance(record.op, Do) and gives_back(record.op.body)
     return bool(goes_on or record.sequence or record.writing or record.unsure)
 
 
-# ---- answers
-
-
 def take(turn: Turn, event: a.Answered) -> None:
-    """The directory's answer to a number."""
+    """Handle the directory's response to a command."""
     state = turn.state
     number = state.numbers.get(event.sequence)
     if (
@@ -217,22 +215,23 @@ def take(turn: Turn, event: a.Answered) -> None:
     answer = event.answer
     if isinstance(answer, a.Refused):
         reason = answer.refusal.reason
-        # Must be heard some day.
+        # A release or `Cancel` must be applied eventually, so it is resent after `NotStored`.
         unstored = reason == "NotStored" and (number.cancelled or gives_back(number.body))
-        # An old `low`, overtaken by a newer one.
+        # The check `low` fails for a stale message that one with a newer `low` has overtaken.
         if reason in DOOR or unstored or answer.refusal.check == "low":
             timer = rpc.later(turn, number.timer, answer.refusal)
             _arm(turn, evolve(number, early=reason == "Early"), timer)
             for behind in list(state.numbers.values()) if answer.refusal.check == THROTTLED else ():
-                # A release that waits for a throttled command must not end the session.
+                # A release that waits behind a throttled command must not time out and end the
+                # session.
                 if behind.give_up:
                     state.numbers[behind.sequence] = evolve(
                         behind, give_up=turn.now + turn.config.background_ms
                     )
             return
         if reason == "SessionEnded":
-            # A directory of an earlier term has been deposed: it can't know what was opened since.
-            # The number is repeated.
+            # Ignore a superseded directory from an earlier term: it cannot know of sessions opened
+            # since then. The command is resent.
             if event.term >= state.term:
                 session_over(turn, answer.refusal)
             return
@@ -255,7 +254,7 @@ def take(turn: Turn, event: a.Answered) -> None:
 
 
 def _tell(turn: Turn, number: Numbered, event: a.Answered) -> None:
-    """Each call gets its part of the answer. What nobody waits for is given back."""
+    """Give each call its part of a batch's response, and undo the parts that have no call."""
     answer = event.answer
     parts: tuple[a.ItemAnswer | a.BatchAnswer, ...] = (answer,) * len(number.items)
     if len(number.items) > 1 and isinstance(answer, a.BatchAnswer):
@@ -271,8 +270,9 @@ def _tell(turn: Turn, number: Numbered, event: a.Answered) -> None:
 
 
 def _nudge(turn: Turn) -> None:
-    """The lowest number had been told `Early`: now it is its turn, without waiting for its
-    pause.
+    """Resend the lowest pending command without backoff if it was refused as `Early`.
+
+    Its predecessors have all been answered, so the directory can now apply it.
     """
     number = turn.state.numbers.get(turn.state.low)
     if number is not None and number.early and not rpc.held_until(turn, DIRECTORY):

@@ -1,10 +1,10 @@
-"""The client's session: opened at first need, renewed while it is needed.
+"""The client's session, which is opened on first use and renewed while it is needed.
 
-It is over when the directory says so, or is silent for too long. Commands with a number may then
-have happened or not; those without one go on in the next session.
+A session ends when the directory reports its end or does not respond for too long. Commands that
+have a sequence number then have an unknown outcome. Queued commands continue in the next session.
 
-Expiry is counted by the directory's clock alone. Our clock only decides when to renew, and when an
-idle session is replaced by a new one (rule 7).
+Only the directory's clock decides when a lease expires. The client's clock decides when to renew,
+and when to replace an idle session (see Fencing in protocol.md).
 """
 
 from __future__ import annotations
@@ -26,14 +26,15 @@ CLOSED: Final = Refusal("SessionEnded", "closed by the caller")
 
 
 def goes_on(refusal: Refusal) -> bool:
-    """Whether a call that takes several steps can begin anew in the next session: whatever it had
-    is gone.
+    """Whether a multi-step call may restart in the next session after this refusal.
+
+    That is safe because the call's holds and writes ended with the old session.
     """
     return refusal.reason == "SessionEnded" and refusal != CLOSED
 
 
 def needed(turn: Turn) -> bool:
-    """Whether the lease has to be renewed."""
+    """Whether the session's lease must be renewed."""
     state = turn.state
     return bool(
         turn.config.keep_session or state.calls or state.numbers or state.releases or state.holds
@@ -41,8 +42,9 @@ def needed(turn: Turn) -> bool:
 
 
 def forget_if_lapsed(turn: Turn) -> None:
-    """An idle session that was not renewed may be over; it has nothing, so that a new one is as
-    good.
+    """Discard an idle session whose lease may have expired.
+
+    The session has no holds or commands, so a new one loses nothing.
     """
     state, session = turn.state, turn.state.session
     idle = not (state.numbers or state.holds or state.releases or turn.config.keep_session)
@@ -74,10 +76,11 @@ def stop_opening(turn: Turn) -> None:
 
 
 def opened(turn: Turn, exchange: Exchange, answer: a.QueryAnswer) -> None:
-    """The answer to `OpenSession`."""
+    """Handle the response to `OpenSession`."""
     state = turn.state
     if isinstance(answer, a.SessionOpened) and answer.session in state.old_sessions:
-        state.session = Session(opening=state.session.opening + 1)  # its lease ends it
+        # The replaced cluster also used this session ID, so let it expire and open another.
+        state.session = Session(opening=state.session.opening + 1)
     elif isinstance(answer, a.SessionOpened):
         begun, lease = exchange.started, answer.lease_ms
         state.session = Session(
@@ -89,7 +92,7 @@ def opened(turn: Turn, exchange: Exchange, answer: a.QueryAnswer) -> None:
             begun + lease // 3,
             found=answer.holds,
         )
-        # Else somebody else has the name, and gives them back.
+        # A client that only joins the name leaves the existing holds to the client that took them.
         if state.has_resumed or not turn.config.join_session:
             state.holds.update({line.hold: Held(line.kind, line.request) for line in answer.holds})
         turn.wake(state.session.renew_at)
@@ -101,7 +104,8 @@ def opened(turn: Turn, exchange: Exchange, answer: a.QueryAnswer) -> None:
     elif isinstance(answer, a.Refused):
         state.session = Session(opening=state.session.opening + 1)
         if answer.refusal.reason == "SessionEnded":
-            # This token's session has been and gone; the next pump opens one with a new token.
+            # This token's session has already ended. `send_queued_commands` will open another with
+            # a new token.
             return
         lose(turn, tuple(state.holds))
         state.releases.clear()
@@ -113,7 +117,7 @@ def opened(turn: Turn, exchange: Exchange, answer: a.QueryAnswer) -> None:
 
 
 def renew(turn: Turn) -> None:
-    """Send a `KeepAlive`, unless one is on its way."""
+    """Send a `KeepAlive`, unless one is already in flight."""
     state = turn.state
     lease = state.session.lease_ms
     state.session = evolve(state.session, renew_at=turn.now + max(1, lease // 3))
@@ -131,7 +135,7 @@ def renew(turn: Turn) -> None:
 
 
 def kept(turn: Turn, exchange: Exchange, answer: a.QueryAnswer) -> None:
-    """The answer to `KeepAlive`; holds that were lost are told here."""
+    """Handle the response to `KeepAlive`, which also lists the lost holds."""
     state = turn.state
     if isinstance(answer, a.KeptAlive) and answer.session == state.session.id:
         third = max(1, answer.lease_ms // 3)
@@ -142,12 +146,13 @@ def kept(turn: Turn, exchange: Exchange, answer: a.QueryAnswer) -> None:
             renew_at=exchange.started + third,
         )
         turn.wake(state.session.renew_at)
-        # The directory keeps a lost hold until it is told that we have heard, whosever it was.
+        # The directory keeps a lost hold until it is released, whichever session took it.
         for hold in answer.lost:
             if hold in state.holds:
                 release(turn, hold)
             elif hold.session != answer.session and hold not in state.lost_holds:
-                # Of our own, the answer may still come.
+                # An unknown hold of this session is skipped, because the response that grants it
+                # may still arrive.
                 state.releases.append(c.Unpin(hold))
         forget(turn, answer.lost)
         lose(turn, answer.lost)
@@ -156,17 +161,19 @@ def kept(turn: Turn, exchange: Exchange, answer: a.QueryAnswer) -> None:
 
 
 def lose(turn: Turn, lost: tuple[HoldId, ...]) -> None:
+    """Remove holds from the active table and add them to `lost_holds`."""
     known = frozenset(turn.state.lost_holds)
     new = tuple(hold for hold in lost if hold not in known)
-    for hold in lost:  # one that was heard to be lost may have come after that, with a late answer
+    for hold in lost:  # a late response may have added a hold already reported lost
         turn.state.holds.pop(hold, None)
     turn.state.lost_holds = (*turn.state.lost_holds, *new)[-turn.config.lost_holds_max :]
 
 
 def session_over(turn: Turn, refusal: Refusal) -> None:
-    """The session is gone, and all its holds with it.
+    """End the session locally and mark all its holds as lost.
 
-    Commands with a number may have happened or not; those without one go on in the next session.
+    Commands that have a sequence number fail with an unknown outcome. Queued commands continue in
+    the next session.
     """
     state = turn.state
     if state.session.id:
@@ -194,11 +201,11 @@ def session_over(turn: Turn, refusal: Refusal) -> None:
 
 
 def abandon_session(turn: Turn, refusal: Refusal = SILENT) -> None:
-    """A number without an answer for too long blocks all later ones. Give the session up: its lease
-    ends its holds.
+    """End the session when a command stays unanswered for too long, blocking all later ones.
 
-    Under a name, holds would stay that were in answers which never came. So `CloseSession` is
-    repeated until it is answered, and `open_session` waits for that.
+    Lease expiry then releases the session's holds. A named session could keep holds whose responses
+    were lost, so its `CloseSession` is resent until it is answered, and `open_session` waits for
+    that.
     """
     session = turn.state.session.id
     session_over(turn, refusal)

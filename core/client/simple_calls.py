@@ -1,4 +1,4 @@
-"""The calls of one step: `Do`, `Ask`, `AskNode`, `CloseSessionOp`."""
+"""Single-request calls: `Do`, `Ask`, `AskNode` and `CloseSessionOp`."""
 
 from __future__ import annotations
 
@@ -45,8 +45,8 @@ def start(turn: Turn, record: CallRecord) -> None:
 
 
 def _was_lost(turn: Turn, body: c.Body | c.Batch) -> bool:
-    """Whether `body` releases a hold of this session that is known to be lost: the machine has
-    released it already.
+    """Whether `body` releases a lost hold of this session, which the client has already
+    released.
     """
     if not isinstance(body, c.Unpin | c.Unref) or body.hold in turn.state.holds:
         return False
@@ -67,9 +67,9 @@ def _ask(turn: Turn, record: CallRecord, query: c.Query) -> None:
 
 
 def _await_until(turn: Turn, record: CallRecord, query: c.Await) -> int:
-    """When an `Await` answers `timeout`.
+    """Return the time at which an `Await` call ends with the outcome `timeout`.
 
-    Without a time of its own: early enough for the answer to come before the deadline.
+    If the query has no timeout, this is early enough for the response to beat the call's deadline.
     """
     most = record.deadline - record.started
     return record.started + (
@@ -80,7 +80,7 @@ def _await_until(turn: Turn, record: CallRecord, query: c.Await) -> int:
 def _close(turn: Turn, record: CallRecord) -> None:
     session = turn.state.session
     if session.phase is not SessionPhase.OPEN:
-        # One that is just being opened has nothing; left alone it ends with its lease.
+        # A session that is still opening has no holds, and will end when its lease expires.
         session_over(turn, CLOSED)
         finish(turn, record, Done(a.SessionClosed(SessionId(0), 0)))
         return
@@ -92,7 +92,7 @@ def _close(turn: Turn, record: CallRecord) -> None:
 
 
 def hear(turn: Turn, record: CallRecord, news: News) -> None:
-    """The answer."""
+    """Finish a single-request call with its response, or poll again for an `Await`."""
     op, answer = record.op, news.answer
     if isinstance(op, CloseSessionOp):
         _closed(turn, record, news)
@@ -123,8 +123,9 @@ def _closed(turn: Turn, record: CallRecord, news: News) -> None:
 
 
 def end_closing(turn: Turn) -> None:
-    """A close that was not answered in time: the session is given up here, and ends there by its
-    lease at the latest.
+    """Abandon the session after a close that failed or was not answered in time.
+
+    At the directory, the session ends at the latest when its lease expires.
     """
     if turn.state.session.phase is SessionPhase.CLOSING:
         abandon_session(turn)

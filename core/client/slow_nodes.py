@@ -1,6 +1,6 @@
 """Steers puts away from a node behind a slow link.
 
-Its heartbeats are small and arrive in time, so only writers can notice.
+Such a node's heartbeats are small and arrive in time, so only writers can detect the problem.
 """
 
 from __future__ import annotations
@@ -11,12 +11,13 @@ from pinfold.core.client.rpc import Turn
 from pinfold.core.ids import NodeName
 
 SAMPLE_BYTES_MIN: Final = 32 * 1024
-"""Smaller writes say nothing about bandwidth."""
+"""Minimum size of a timed write. Smaller writes do not measure bandwidth."""
 BASE_MS, BYTES_PER_MS = 25, 10_000
-"""A write is slow if it takes longer than this latency and rate explain."""
+"""A write is slow if it takes longer than this base latency plus its size at this rate."""
 SLOW_WRITES, AVOID_MS = 3, 10_000
-"""After this many slow writes in a row, a node is avoided for this long. The next write then tests
-it again.
+"""After this many consecutive slow writes, a node is avoided for this long.
+
+The next write then tests the node again.
 """
 
 
@@ -35,7 +36,10 @@ def note_write(turn: Turn, node: NodeName, size: int, began: int) -> None:
 
 
 def avoided(turn: Turn) -> tuple[NodeName, ...]:
-    """None are avoided if most are slow: the cause is then this client or a general overload."""
+    """Return the slow nodes that puts should avoid.
+
+    If most nodes are slow, none is avoided: the cause is then this client or a general overload.
+    """
     writes, slow = turn.state.slow_writes, turn.state.slow_nodes
     if 2 * len(slow) > len(writes):
         return ()

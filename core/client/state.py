@@ -1,10 +1,10 @@
-"""The client machine's records: what it has asked, what it holds, what it believes; and its
-configuration.
+"""The client state machine's configuration and state: pending requests, holds and cached routes.
 
-Records are treated as frozen: a change puts a new record into a table. Only those of calls and
-exchanges are changed where they are, and `copy` copies them.
-Who waits for what is always in here, never in a closure: a call names the number, the exchanges or
-the instant it waits for.
+Records are treated as immutable: a change stores a new record in its table. Only call records and
+exchanges are mutated in place, so `ClientState.copy` duplicates them.
+
+Every wait is recorded here and never in a closure: a call names the sequence number, exchanges or
+time that it is waiting for.
 """
 
 from __future__ import annotations
@@ -24,9 +24,7 @@ from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, GroupId, HoldId, HoldKind, NodeName, Peer, SessionId, Tier
 
 BACKGROUND: CallId = ""
-"""The owner of what nobody waits for any more: cancels, releases, aborts, the session's own
-messages.
-"""
+"""The owner of requests that no call waits for: cancels, releases, aborts and session messages."""
 
 
 class Degradation(IntEnum):
@@ -46,8 +44,9 @@ class Degradation(IntEnum):
 
 @define(frozen=True)
 class ClientConfig:
-    """Client configuration, in ms and bytes. A field's docstring is the description of its
-    setting.
+    """Client configuration, in ms and bytes.
+
+    A field's docstring is the description of its setting.
     """
 
     client: Peer
@@ -163,14 +162,14 @@ class ClientConfig:
     the kernel's boot ID.
     """
     optimistic_reads: bool = True
-    """Deprecated, and without effect: a read takes a pin only if the caller asks for one."""
+    """Deprecated and ignored: a read takes a pin only if the caller asks for one."""
 
 
 @define
 class Timer:
-    """When to act on something that was sent.
+    """The retry timer of a request.
 
-    `waiting`: an answer is due; else: it is to be sent (again) then.
+    If `waiting`, `due` is the deadline of the response. Otherwise it is the time of the next send.
     """
 
     due: int
@@ -180,9 +179,9 @@ class Timer:
 
 @define
 class Queued:
-    """A command that has no number yet, so surely nothing of it has happened.
+    """A command without a sequence number, which has therefore had no effect yet.
 
-    `alone`: it shares its number with none.
+    If `alone`, it is not batched with other commands.
     """
 
     owner: CallId
@@ -193,11 +192,10 @@ class Queued:
 
 @define
 class Numbered:
-    """One number without an answer, and whose commands it stands for.
+    """An unanswered sequence number, and the commands that were sent under it.
 
-    `cancelled`: `Cancel` is sent in place of `body` now. `early`: was told `Early`.
-
-    `give_up` 0: its owners' deadlines bound it.
+    If `cancelled`, `Cancel` is now sent instead of `body`. `early` means that the directory refused
+    it as `Early`. A `give_up_at` of 0 means that the owners' deadlines bound the retries.
     """
 
     sequence: int
@@ -207,27 +205,31 @@ class Numbered:
     early: bool = False
     give_up: int = 0
     released: tuple[str, ...] = ()
-    """Requests that a later number has released: what this one took for them has ended."""
+    """Request IDs released under a later sequence number.
+
+    Any holds that this command took for them have already ended.
+    """
 
     @property
     def body(self) -> Body | Batch:
-        """What travels."""
+        """The command to send: the only item, or a `Batch` of all items."""
         if len(self.items) == 1:
             return self.items[0].body
-        return Batch(tuple([item.body for item in self.items]))  # type: ignore[misc]  # a Batch shares its number with none
+        # A queued `Batch` never shares its sequence number, so batches do not nest.
+        return Batch(tuple([item.body for item in self.items]))  # type: ignore[misc]
 
     @property
     def owners(self) -> list[CallId]:
-        """The calls that wait for it."""
+        """The calls that are waiting for the response."""
         return [item.owner for item in self.items if item.owner != BACKGROUND]
 
 
 @define
 class Exchange:
-    """A message with a token, repeated as it is until its answer comes. `target` "" is the
-    directory.
+    """A request with a token, which is resent unchanged until it is answered.
 
-    `slot` says which step of its owner it belongs to. `give_up` 0: its owner's deadline bounds it.
+    A `target` of "" is the directory. `slot` names the step of the owning call. A `give_up_at` of 0
+    means that the owner's deadline bounds the retries.
     """
 
     token: str
@@ -239,11 +241,11 @@ class Exchange:
     timer: Timer
     give_up: int = 0
     extra_ms: int = 0
-    """How much longer than usual an answer may take (an `Await` waits at the directory)."""
+    """Extra time allowed for the response, because an `Await` blocks at the directory."""
     size: int = 0
-    """Payload that it sends or asks for, in bytes."""
+    """The payload that the request sends or asks for, in bytes."""
     sharers: tuple[tuple[CallId, GroupId], ...] = ()
-    """The calls that wait for a `Locate` of all their groups."""
+    """The calls that share this `Locate`, each with the group that it needs."""
 
 
 class SessionPhase(IntEnum):
@@ -255,10 +257,11 @@ class SessionPhase(IntEnum):
 
 @define
 class Session:
-    """`opening` rises with each session that has ended, so that a token never opens two.
+    """The client's view of its current session.
 
-    `renewed_at`: when the last answered opening or renewal was sent; the lease counts from then or
-    later.
+    `opening` increases whenever a session ends, so that one token never opens two sessions.
+    `renewed_at` is when the last acknowledged `OpenSession` or `KeepAlive` was sent; the lease
+    started then or later.
     """
 
     phase: SessionPhase = SessionPhase.NONE
@@ -268,14 +271,14 @@ class Session:
     renewed_at: int = 0
     renew_at: int = 0
     over: SessionId = SessionId(0)
-    """The newest session of our name, which the next opening ends."""
+    """The newest session with this client's name, which the next `OpenSession` replaces."""
     found: tuple[HoldLine, ...] = ()
-    """What the name had already when this session was opened."""
+    """The holds that the session's name already had when the session was opened."""
 
 
 @define
 class Held:
-    """A hold that this client has to give back."""
+    """A hold that this client must release."""
 
     kind: HoldKind
     request: str
@@ -283,7 +286,10 @@ class Held:
 
 @define
 class CachedRoute:
-    """`near` is what it was asked with; `(term, revision)` when it was true."""
+    """A route cache entry.
+
+    `near` is the preferred node of the lookup, and `(term, revision)` is when the route was valid.
+    """
 
     route: Route
     near: NodeName
@@ -294,7 +300,7 @@ class CachedRoute:
 
 @define
 class Part:
-    """What one `Blocks` brought: from position `at` of the blocks asked for."""
+    """The data of one `Blocks` response. `at` orders it among the requested blocks."""
 
     at: int
     sizes: tuple[int, ...]
@@ -306,10 +312,10 @@ class Part:
 
 @define
 class CallRecord:
-    """A call without an answer.
+    """A call in flight.
 
-    It waits for its number (`queued` or `sequence`), for `tokens`, for a route (`sought`), for
-    `sleep_until`, or for room on the way to a node (`stalled`).
+    It waits for a command (`queued` or `sequence`), for exchanges (`tokens`), for a route
+    (`sought`), for `sleep_until`, or for space in a node's flow control window (`stalled`).
     """
 
     call: CallId
@@ -319,48 +325,54 @@ class CallRecord:
     step: str = "start"
     attempt: int = 0
     waits: int = 0
-    """Pauses taken in a row; the next one is longer."""
+    """The number of consecutive pauses, which determines the next backoff."""
     queued: bool = False
     sequence: int = 0
     tokens: tuple[str, ...] = ()
     sought: str = ""
-    """The token of the `Locate` that it shares with others."""
+    """The token of the shared `Locate` that the call is waiting for, or ""."""
     stalled: Peer = Peer("")
     sleep_until: int = 0
     put_off: Refusal | None = None
-    """Why it pauses: a refusal that time may cure."""
+    """The temporary refusal that made the call pause, or None."""
     hold: HoldId | None = None
-    """Taken for this call; released when it ends, unless handed over."""
+    """A hold taken for this call. It is released when the call ends, unless the caller gets it."""
     route: Route | None = None
     promise: str = ""
-    """Under this token the directory tells when what is being written can be read; among `tokens`
-    once that has begun.
+    """The token of the directory's notification that the written copy is readable.
+
+    It is also in `tokens` once the write has begun.
     """
     writing: Peer | None = None
-    """The node at which `copy` is being written; told `AbortWrite` unless the put succeeds."""
+    """The node to which `copy` is being written. It is sent `AbortWrite` unless the put
+    succeeds.
+    """
     copy: CopyId | None = None
     avoid: NodeName = NodeName("")
-    """The last node at which the writing has failed."""
+    """The last node at which a write failed, or ""."""
     unknown_until: int = 0
-    """Until then the node may not have heard of `copy`; 0 once it has."""
+    """Until this time, the node may lack the reservation of `copy`. 0 once it has accepted a
+    write.
+    """
     unsure: bool = False
-    """An earlier attempt may have had its effect after all."""
+    """Whether an earlier attempt may have taken effect."""
     cursor: int = 0
-    """The next block to ask for or to write, as a position."""
+    """The position of the next block to read or write."""
     parts: tuple[Part, ...] = ()
     rotten: Refusal | None = None
-    """The first answer that said that the bytes are not those that were sealed."""
+    """The first refusal that reported corrupt data, or None."""
     stored: Done | None = None
-    """The result of a put that waits for further copies."""
+    """The result of a put that is waiting for further copies."""
     write_began: int | None = None
-    """Set if the write is a sample of its node's bandwidth."""
+    """The write's start time if it is a sample of its node's bandwidth, else None."""
 
 
 @define
 class ClientState:
-    """All there is.
+    """The complete state of a client.
 
-    `(term, revision)` is the newest truth used so far: older answers to queries are asked again.
+    `(term, revision)` is the newest directory position seen so far. A query that gets an older
+    response is resent.
     """
 
     random: int
@@ -371,56 +383,66 @@ class ClientState:
     """Index into `config.directories`."""
     session: Session = field(factory=Session)
     has_resumed: bool = False
-    """Our first session has taken its place in our name. Later ones end nobody: whoever came after
-    us may be at work.
+    """Whether this client has opened its first session.
+
+    Later sessions join the name instead of replacing its sessions, because a successor process may
+    be using it.
     """
     next_sequence: int = 1
     term: int = 0
     revision: int = 0
     numbers: dict[int, Numbered] = field(factory=dict)
-    """In ascending order."""
+    """The unanswered commands by sequence number, in ascending order."""
     queue: deque[Queued] = field(factory=deque)
     releases: deque[Unpin | Unref] = field(factory=deque)
-    """Given a number before anything in `queue`."""
+    """Background releases, which get sequence numbers before anything in `queue`."""
     exchanges: dict[str, Exchange] = field(factory=dict)
     calls: dict[CallId, CallRecord] = field(factory=dict)
     holds: dict[HoldId, Held] = field(factory=dict)
-    """HOLD-1 as far as this client knows: handed to callers, or in use by calls."""
+    """The holds that callers have received or that calls are using (the client's side of
+    HOLD-1).
+    """
     lost_holds: tuple[HoldId, ...] = ()
-    """Ended by the directory or with their session; the newest last, the oldest forgotten at the
-    limit.
+    """Holds that the directory ended or that ended with their session, newest last.
+
+    The oldest are dropped beyond `lost_holds_max`.
     """
     routes: OrderedDict[GroupId, CachedRoute] = field(factory=OrderedDict)
-    """The least recently used first."""
+    """The route cache, least recently used first."""
     left: OrderedDict[GroupId, int] = field(factory=OrderedDict)
-    """Groups without a route that this client has had moved or evicted, or whose route was of no
-    use any more, and a revision: an older copy is not read without asking, wherever it still lies.
-    Until a route is known again; the oldest are forgotten at `routes_max`.
+    """The oldest copy revision that may be read without a lookup, for groups without a route.
+
+    A group is added when this client moves or evicts it or drops its route, so that an old copy is
+    not read from a node that still has it. The entry is removed when a route is cached again. The
+    oldest entries are dropped beyond `routes_max`.
     """
     breakers: dict[Peer, Breaker] = field(factory=dict)
-    """Peers that have failed since their last answer."""
+    """The circuit breakers of peers that have failed since their last response."""
     heard: dict[Peer, int] = field(factory=dict)
-    """When each node has last answered, the latest one last."""
+    """The time of each node's last response, most recent last."""
     flights: dict[Peer, int] = field(factory=dict)
-    """Payload under way to and from each node, in bytes."""
+    """The payload in flight to and from each node, in bytes."""
     stalled: dict[Peer, dict[CallId, None]] = field(factory=dict)
-    """Calls that wait until less is under way, in order."""
+    """For each node, the calls that wait for space in its flow control window, in order."""
     counters: dict[str, int] = field(factory=dict)
     alarm: int | None = None
-    """Nothing is due before it."""
+    """A lower bound on the time of the next timer, or None if no timer is set."""
     node_names: dict[Peer, NodeName] = field(factory=dict)
-    """Of the nodes that this client has written to."""
+    """The names of the nodes that this client has written to, by address."""
     old_sessions: tuple[SessionId, ...] = ()
-    """Sessions that held something in a replaced cluster. Using such an ID again would make old
-    hold IDs valid.
+    """Sessions that had holds in a replaced cluster.
+
+    Reusing such a session ID would make the old hold IDs valid again.
     """
     refreshing: dict[GroupId, None] = field(factory=dict)
-    """Groups whose routes the first read after `refresh_at` looks up again."""
+    """Groups whose routes are looked up again by the first read after `refresh_at`."""
     refresh_at: int = 0
     replicating: dict[CallId, None] = field(factory=dict)
     """Puts that wait for further copies. Only the first `REPLICATING_MAX` request them."""
     slow_writes: dict[NodeName, tuple[int, int]] = field(factory=dict)
-    """By node: the number of slow writes in a row, and when the last write ended."""
+    """For each node, the number of consecutive slow writes and the time when the last write
+    ended.
+    """
     slow_nodes: tuple[NodeName, ...] = ()
 
     def copy(self) -> ClientState:
@@ -442,7 +464,7 @@ class ClientState:
 
     @property
     def low(self) -> int:
-        """The lowest number without an answer (rule 1)."""
+        """The lowest unanswered sequence number."""
         return next(iter(self.numbers), self.next_sequence)
 
 
@@ -478,10 +500,11 @@ def fresh(config: ClientConfig) -> ClientState:
 
 
 def audit(state: ClientState, config: ClientConfig) -> tuple[str, ...]:
-    """What is wrong with a state: always nothing.
+    """Return the violated invariants of a client state. The result should always be empty.
 
-    Every call has something that will wake it, no table exceeds its limit, and every number,
-    exchange and hold belongs to somebody (ANSWER-1, ONCE-1, HOLD-1 on the client's side).
+    Every call must have a pending event that will resume it, no table may exceed its limit, and
+    every sequence number, exchange and hold must have an owner (the client's side of ANSWER-1,
+    ONCE-1 and HOLD-1).
     """
     wrong: list[str] = []
     if list(state.numbers) != sorted(state.numbers) or any(
@@ -502,7 +525,7 @@ def audit(state: ClientState, config: ClientConfig) -> tuple[str, ...]:
             or record.stalled
             or record.sleep_until
         ):
-            wrong.append(f"call {call} waits for nothing in step {record.step}")
+            wrong.append(f"call {call} is stuck in step {record.step}: no event will resume it")
         if record.sequence and call not in state.numbers[record.sequence].owners:
             wrong.append(f"call {call} waits for another call's sequence number")
         waits_for = (*record.tokens, *([record.sought] if record.sought else ()))
