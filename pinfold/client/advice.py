@@ -1,7 +1,7 @@
 """Cache-aware request routing: estimate each worker's queueing, KV transfer and prefill time.
 
     found = cache.advise(chain, [Worker("w1", node="n1"), Worker("w2", node="n2", waiting_ms=40)])
-    found[0].worker, found[0].total_ms                                       # the best worker and its cost
+    found[0].worker, found[0].total_ms  # the best worker and its cost
 
 `advise` is a pure function, so a scheduler can call it without a cluster (`examples/router.py`).
 """
@@ -50,7 +50,8 @@ class Worker:
 
 @define(frozen=True)
 class Costs:
-    """Time per group, in ms, to compute it or to load it from local memory, remote memory or disk.
+    """The time per group, in ms, to compute it or load it from local memory, remote memory or disk.
+
     Only the ratios matter. The defaults assume 256 tokens of an 8B model on one GPU. `other_cell`
     is added to a load from another cell. `group_tokens` and `token_bytes` determine how much GPU
     memory a request needs.
@@ -70,12 +71,11 @@ COSTS: Final = Costs()
 
 @define(frozen=True)
 class Advice:
-    """The estimated cost of a request on `worker`. `computed` is the number of groups that it would
-    have to compute.
+    """The estimated cost of a request on `worker`.
 
-    `action` is "run", "move" (the request from its current worker to this one), "smaller_batch"
-    (first free `short_bytes` of GPU memory there), or "refuse" (the context does not fit even
-    alone).
+    `computed` is the number of groups that the worker would have to compute. `action` is "run",
+    "move" (the request from its current worker to this one), "smaller_batch" (first free
+    `short_bytes` of GPU memory there), or "refuse" (the context does not fit even alone).
     """
 
     worker: str
@@ -181,7 +181,11 @@ def _at(
     decode_tokens: int,
     current: str,
 ) -> Advice:
-    """K/V of tokens are of use only with those of all tokens before them."""
+    """Estimate the cost of a request on one worker.
+
+    Only a contiguous cached prefix counts: a token's KV data is useless without that of all earlier
+    tokens.
+    """
     move_ms, there, resident = 0.0, 0, 0
     for group in groups:
         if group in worker.has:

@@ -1,11 +1,11 @@
 """The asyncio client. Its methods behave like those of `pinfold.Connection` with the same name.
 
-    async with pinfold.connect_async("tcp://127.0.0.1:5555") as cache:        # or: cache = await pinfold.connect_async(...)
+    async with pinfold.connect_async("tcp://127.0.0.1:5555") as cache:
         await cache.put_cache(key, blocks)
         got, other = await asyncio.gather(cache.get_cache(key), cache.get_cache(another))
 
-Network I/O runs in the connection's thread and checksums in worker threads, so neither blocks the
-event loop.
+`cache = await pinfold.connect_async(...)` also works. Network I/O runs in the connection's thread
+and checksums in worker threads, so neither blocks the event loop.
 """
 
 from __future__ import annotations
@@ -67,9 +67,9 @@ class Connecting:
 
 
 async def _to_its_end(work: asyncio.Future[T], give_up: Callable[[], object] = lambda: None) -> T:
-    """The result of `work`.
+    """Await `future`, and delay the task's cancellation until `future` has finished.
 
-    A task that is cancelled ends when `work` has ended: until then the caller's buffers are in use.
+    The caller's buffers are in use until then. `on_cancel` is called if the task is canceled.
     """
     try:
         return await asyncio.shield(work)
@@ -79,13 +79,14 @@ async def _to_its_end(work: asyncio.Future[T], give_up: Callable[[], object] = l
             with suppress(asyncio.CancelledError):
                 await asyncio.wait((work,))
         if not work.cancelled():
-            work.exception()  # nobody else asks for it, and asyncio would complain
+            work.exception()  # asyncio warns about an exception that is never retrieved
         raise
 
 
 async def _in_thread(look: Callable[[], T]) -> T:
-    """For what reads or writes the caller's buffers. The context carries the caller's CUDA
-    streams.
+    """Run a function that reads or writes the caller's buffers in a worker thread.
+
+    The copied context carries the caller's CUDA streams.
     """
     look = partial(copy_context().run, look)
     return await _to_its_end(asyncio.get_running_loop().run_in_executor(None, look))
@@ -177,7 +178,7 @@ class AsyncConnection(Base):
         return await self._finish(request, await self.run(request.op, timeout_ms=timeout_ms))
 
     async def _at_hand(self, requests: Sequence[Request[T]]) -> list[T | None]:
-        """What the memory of this machine has, of what is to be read."""
+        """Serve read requests from this host's shared memory. The result is None for each miss."""
         if not self._loop.shared or not any(request.heavy for request in requests):
             return [None] * len(requests)
         return await _in_thread(lambda: list(map(self._nearby.read, requests)))
@@ -201,7 +202,7 @@ class AsyncConnection(Base):
                 return failed.with_traceback(None)
 
         answers = self._loop.submit_all([(request.op, None) for request in requests], timeout_ms)
-        # It ends when all have ended.
+        # `return_exceptions` makes the gather wait for every request, even after a failure.
         asked = asyncio.gather(*map(outcome, requests, answers), return_exceptions=True)
         try:
             found: list[Any] = await _to_its_end(
@@ -215,8 +216,6 @@ class AsyncConnection(Base):
                 self._loop.give_back(Done(each))
             raise
         return found
-
-    # ---- the six
 
     @on_callers_streams
     async def put_cache(
@@ -314,8 +313,6 @@ class AsyncConnection(Base):
 
     async def unpin_cache(self, hold: HoldId, *, timeout_ms: int = 0) -> a.Released:
         return await self._run(calls.release(hold, c.Unpin), timeout_ms)
-
-    # ---- many at once
 
     @on_callers_streams
     async def put_many(
@@ -457,8 +454,6 @@ class AsyncConnection(Base):
     ) -> list[a.Route | a.Missing]:
         return await self._run(calls.locate_many(groups, near), timeout_ms)
 
-    # ---- holds
-
     async def pin_prefix(
         self, groups: Sequence[Group], *, request: str = "", near: str = "", timeout_ms: int = 0
     ) -> a.PrefixPinned:
@@ -477,8 +472,6 @@ class AsyncConnection(Base):
         self, bodies: Sequence[c.Body], *, timeout_ms: int = 0
     ) -> tuple[a.ItemAnswer, ...]:
         return await self._run(calls.batch(bodies), timeout_ms)
-
-    # ---- places
 
     async def read(
         self,
@@ -549,8 +542,6 @@ class AsyncConnection(Base):
     async def drain(self, node: str, *, on: bool = True, timeout_ms: int = 0) -> a.DrainAccepted:
         return await self._run(calls.do(c.Drain(NodeName(node), on), a.DrainAccepted), timeout_ms)
 
-    # ---- waiting
-
     async def await_readable(self, group: Group, *, timeout_ms: int = 0) -> a.Awaited:
         return await self._run(calls.await_("readable", group=group), timeout_ms)
 
@@ -598,8 +589,6 @@ class AsyncConnection(Base):
     async def await_purged(self, purge: str, *, timeout_ms: int = 0) -> a.Awaited:
         return await self._run(calls.await_("purged", node=purge), timeout_ms)
 
-    # ---- looking
-
     async def describe(self, group: Group, *, timeout_ms: int = 0) -> a.Described:
         return await self._run(
             calls.ask(c.Describe(calls.NOBODY, "", calls.id_of(group)), a.Described), timeout_ms
@@ -634,5 +623,5 @@ class AsyncConnection(Base):
 
 
 for _name, _call in vars(AsyncConnection).items():
-    if callable(_call) and not _call.__doc__:  # `help` says what the call of the same name does
+    if callable(_call) and not _call.__doc__:  # inherit the synchronous method's docstring
         _call.__doc__ = getattr(Connection, _name, _call).__doc__

@@ -1,5 +1,6 @@
-"""Blocks in the caller's memory: buffers, arrays and tensors with any strides, or tuples of them
-such as (K, V).
+"""Blocks in the caller's memory.
+
+A block is a buffer, an array or tensor with any strides, or a tuple of them such as (K, V).
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ MERE_BYTES = "uint8"
 
 
 def is_tensor(block: Any) -> bool:
-    # Without torch loaded there are no tensors.
+    # If torch has not been imported, no object can be a tensor.
     kind = getattr(sys.modules.get("torch"), "Tensor", None)
     return kind is not None and isinstance(block, kind)
 
@@ -35,7 +36,7 @@ class Block:
     """One of the caller's blocks.
 
     Its bytes are those of its `parts` in order, each in C order. `view` is the caller's own memory
-    if it already has that form.
+    if that is already contiguous host memory, and otherwise None.
     """
 
     def __init__(self, given: Any, index: int) -> None:
@@ -72,9 +73,9 @@ class Block:
             self.shape = (len(shapes), *shapes[0]) if len(set(shapes)) == 1 else tuple(shapes)
 
     def check(self, layout: Layout, *, is_target: bool = False, holds: int = 0) -> None:
-        """Raise ValueError if this contradicts `layout`.
+        """Raise ValueError if this block's dtype or shape contradicts `layout`.
 
-        `holds` is the number of blocks, if this one buffer takes them all.
+        `block_count` is the number of blocks if this one buffer holds them all, and otherwise 0.
         """
         shape, wanted = self.shape, layout.shape
         if self.dtype == MERE_BYTES and not (
@@ -128,7 +129,7 @@ def sources(blocks: Sequence[Any], layout: Layout) -> list[Block]:
 
 
 def buffers_of(blocks: Sequence[Any], layout: Layout) -> tuple[Buffer, ...]:
-    """The bytes of each block.
+    """Return the bytes of each block.
 
     Contiguous host memory is not copied. Raises ValueError for a block that contradicts `layout`.
     """
@@ -155,12 +156,12 @@ def buffers_of(blocks: Sequence[Any], layout: Layout) -> tuple[Buffer, ...]:
 class Target:
     """The destination of a read: one buffer for all blocks, or a list with one per block.
 
-    Strided and device memory is written from staging memory, after verification. Create it in the
-    caller's thread.
+    Strided and device memory is filled from staging memory, after verification. A `ReadTarget` must
+    be created in the caller's thread.
     """
 
     def __init__(self, given: Any, layout: Layout | None, blocks: int = 1) -> None:
-        """Raises ValueError for a buffer that cannot be written or that contradicts `layout`."""
+        """Raise ValueError for a buffer that cannot be written or that contradicts `layout`."""
         self.is_list = isinstance(given, list | tuple)
         self.blocks = [
             Block(each, index) for index, each in enumerate(given if self.is_list else [given])
@@ -174,14 +175,14 @@ class Target:
         late = [part for block in self._late for part in block.parts]
         self.streams: Any = _tensors().Streams(late) if late else None
         self.is_staged = bool(late)
-        """Whether results omit `data`. Views would keep the staging memory from being reused for
-        the next group.
+        """Whether results omit `data`, because views of the staging memory would prevent its
+        reuse.
         """
         self.is_on_device = not all(part.is_cpu for part in late)
         self._staged: dict[Block, Any] = {}
 
     def why_not(self, sizes: Sequence[int]) -> str:
-        """Why blocks of these sizes do not fit, or ""."""
+        """Describe why blocks of these sizes do not fit the target, or return "" if they fit."""
         if self.is_list:
             if len(sizes) != len(self.blocks):
                 return (
@@ -205,7 +206,7 @@ class Target:
     def land(self, blocks: Sequence[Sequence[Buffer]]) -> tuple[memoryview, ...]:
         """Copy blocks, each given in pieces, to the target or its staging memory.
 
-        Returns views of the copies.
+        Return views of the copies.
         """
         sizes = [sum(map(len, pieces)) for pieces in blocks]
         if self._late:
@@ -229,7 +230,7 @@ class Target:
         return memoryview(self._staged.setdefault(block, bytearray(block.size)))
 
     def finish(self) -> None:
-        """Copy the verified staging memory to the caller's, and wait until it has arrived."""
+        """Copy the verified staging memory to the caller's buffers, and wait for the copy."""
         staged, self._staged = self._staged, {}
         if self._late:
             sources = [staged.pop(block) for block in self._late]

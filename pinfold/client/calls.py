@@ -1,5 +1,6 @@
-"""What each call of a connection asks the client machine, and what the caller gets: shared by the
-sync and the async face.
+"""Request builders shared by the synchronous and asyncio connections.
+
+Each `Request` pairs an operation of the client state machine with the conversion of its result.
 """
 
 from __future__ import annotations
@@ -49,11 +50,11 @@ from pinfold.settings.units import parse_rate, parse_size_bytes
 
 T = TypeVar("T")
 Group = Key | GroupId | bytes
-"""A group by its key or by its id of 16 bytes."""
+"""A group's key, or its 16-byte ID."""
 NOBODY = Peer("")
-"""The client machine puts its own name here."""
+"""A placeholder that the client state machine replaces with its own address."""
 KEY_LISTENERS: list[Callable[[GroupId, Key], None]] = []
-"""Open connections that route to cells by fields of the key."""
+"""Callbacks of the open connections that choose a cell by fields of the cache key."""
 
 
 class AskEveryCell(Ask):
@@ -62,9 +63,10 @@ class AskEveryCell(Ask):
 
 @define
 class Request(Generic[T]):
-    """One operation, and `finish`, which turns its value into the caller's result.
+    """One operation, and the function `finish` that converts its value to the caller's result.
 
-    `heavy`: `finish` looks at bytes. `target`: where what is read goes.
+    `reads_data` is true if `finish` processes block data. `target` is the destination of a read
+    into the caller's buffers.
     """
 
     op: Op
@@ -74,7 +76,7 @@ class Request(Generic[T]):
 
 
 def id_of(group: Group) -> GroupId:
-    """Raises TypeError for what names no group."""
+    """Return the ID of a group given by key or ID. Raises TypeError for any other value."""
     if isinstance(group, Key):
         found = group_id(group)
         for listener in KEY_LISTENERS:
@@ -86,8 +88,10 @@ def id_of(group: Group) -> GroupId:
 
 
 def _as(kind: type[T]) -> Callable[[Any], T]:
-    """The directory and the machine have checked that an answer fits its question; this says so to
-    the type checker.
+    """Return a function that narrows a result to the type `kind`.
+
+    This is for the type checker: the directory and the client state machine have already checked
+    that the response matches the request.
     """
 
     def finish(value: Any) -> T:
@@ -104,9 +108,6 @@ def do(body: c.Body, kind: type[T]) -> Request[T]:
 
 def ask(query: c.Query, kind: type[T]) -> Request[T]:
     return Request(Ask(query), _as(kind))
-
-
-# ---- bytes
 
 
 def put(
@@ -165,7 +166,10 @@ def get(
     request: str = "",
     keep_pin: bool = False,
 ) -> Request[GotGroup]:
-    """Raises TypeError for a `near` that is no name: the machine sorts its questions by it."""
+    """Build a read request.
+
+    Raises TypeError unless `near` is a string, because the state machine groups lookups by it.
+    """
     if not isinstance(near, str):
         raise TypeError(f"`near` must be the name of one node, got {near!r}")
     wanted = GetGroup(
@@ -183,7 +187,10 @@ def limits(
     quota: float | str | None,
     records: int | None,
 ) -> c.SetLimits:
-    """Sizes and rates are whole numbers or text with a unit. Raises ValueError."""
+    """Build a `SetLimits` command.
+
+    Sizes and rates are whole numbers, or strings with a unit. Raises ValueError for other values.
+    """
 
     def whole(value: float | str | None, parse: Callable[[str], int] = int) -> int | None:
         if isinstance(value, str):
@@ -197,8 +204,9 @@ def limits(
 
 
 def get_into(group: Group, buffer: Any, near: str) -> Request[GotGroup]:
-    """As `get`; the verified blocks are copied into `buffer` (`Target`), and `data` are views of
-    it.
+    """Build a read request that copies the verified blocks into `buffer` (see `ReadTarget`).
+
+    The result's `data` are views of `buffer`.
     """
     target = (
         Target(buffer, group.layout, group.blocks)
@@ -220,7 +228,7 @@ def get_into(group: Group, buffer: Any, near: str) -> Request[GotGroup]:
 
 
 def read(route: a.Route, blocks: Sequence[int]) -> Request[GotGroup]:
-    """Raises TypeError for what is no route."""
+    """Build a request to read by a pinned route. Raises TypeError unless `route` is a `Route`."""
     if not isinstance(route, a.Route):
         raise TypeError(f"expected the `route` of a pin result, got {route!r}")
     return Request(ReadRoute(route, tuple(map(index, blocks))), verified, heavy=True)
@@ -234,21 +242,19 @@ def stale_view(got: GotGroup) -> CallFailed:
 
 
 def verified(value: Any) -> GotGroup:
-    """The group, with each block compared with its checksum.
+    """Verify each block of a `GotGroup` against its checksum, and return the group.
 
-    If all blocks were read, the machine has compared the checksums with the record's manifest hash
-    (BYTES-1). Raises CallFailed (`Corrupt`), TierRefused (a checksum unknown here).
+    If all blocks were read, the state machine has already compared the checksums with the manifest
+    hash (BYTES-1). Raises CallFailed (`Corrupt`) on a mismatch, and TierRefused for a checksum
+    algorithm that is not available here.
     """
     got = _as(GotGroup)(value)
-    sums = checksums(got.checksum, got.data) if got.data else ()  # payloads may be left out
+    sums = checksums(got.checksum, got.data) if got.data else ()  # payloads may be omitted
     for block, actual, expected in zip(got.blocks, sums, got.checksums, strict=False):
         if actual != expected:
             detail = f"checksum mismatch in block {block} of {got.route.copy} from {got.route.node}"
             raise CallFailed(Failed(Refusal("Corrupt", detail), definite=True))
     return got
-
-
-# ---- the rest
 
 
 def pin(
@@ -306,7 +312,7 @@ def explain(body: c.Body) -> Request[a.Explained]:
 
 
 def node_status(address: str) -> Request[NodeStatus]:
-    """Raises TypeError for what names no node."""
+    """Build a node status request. Raises TypeError unless `address` is a string."""
     if not isinstance(address, str):
         raise TypeError(
             f"expected a node address from `status`, got {address!r}; for a group, use `describe`"
@@ -319,7 +325,7 @@ def batch(bodies: Sequence[c.Body]) -> Request[tuple[a.ItemAnswer, ...]]:
 
 
 def release(hold: HoldId, body: type[c.Unpin] | type[c.Unref]) -> Request[a.Released]:
-    """Raises TypeError for what is no hold."""
+    """Build an `Unpin` or `Unref` request. Raises TypeError unless `hold` is a `HoldId`."""
     if not isinstance(hold, HoldId):
         raise TypeError(f"expected the `hold` of a pin or ref result, got {hold!r}")
     return do(body(hold), a.Released)

@@ -1,6 +1,6 @@
-"""Requests for prefix chains and batches, shared by the sync and the asyncio client.
+"""Request builders for prefix chains and batches, shared by both kinds of connection.
 
-A chain is the keys of a prompt's chunks, in order. An engine can use it only up to its first
+A chain is the keys of a prompt's chunks, in order. An engine can use a chain only up to its first
 missing chunk.
 """
 
@@ -18,7 +18,7 @@ from pinfold.core.client.calls import Ask, Do, GotGroup, PutDone, PutGroup
 from pinfold.core.ids import GroupId, Key, NodeName
 
 LOOKUP_MAX: Final = 4_096
-"""Groups per message: the default of `directory.locate_groups_max`."""
+"""Maximum groups per message: the default of `directory.locate_groups_max`."""
 Routes = list[Route | None]
 
 
@@ -73,7 +73,7 @@ def loaded_prefix(results: list[GotGroup | CallFailed]) -> list[GotGroup]:
 def linked(
     chain: Sequence[Key], chunks: Sequence[Sequence[Any]], start: int
 ) -> tuple[list[tuple[Key, Sequence[Any]]], list[Key | None]]:
-    """Each chunk with its key, and each chunk's parent."""
+    """Return the `(key, chunk)` pairs from position `start`, and each chunk's parent key."""
     end = start + len(chunks)
     if start < 0 or end > len(chain):
         raise ValueError(
@@ -89,7 +89,7 @@ def puts(
     parents: Sequence[Group | None] | None,
     **options: Any,
 ) -> list[Request[PutDone]]:
-    """One put per group. A group without a parent is placed beside the previous one."""
+    """Build one put request per group. A group without a parent is placed with the previous one."""
     groups = list(groups)
     if parents is not None and len(parents) != len(groups):
         raise ValueError(f"{len(groups)} groups need as many parents, got {len(parents)}")

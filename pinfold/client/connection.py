@@ -2,8 +2,8 @@
 
     with pinfold.connect("tcp://127.0.0.1:5555", near="n1") as cache:
         cache.put_cache(key, blocks)
-        got = cache.get_cache(key)                     # got.data: one verified buffer per block
-        pinned = cache.pin_cache(key)                  # stays in place until unpin_cache(pinned.hold)
+        got = cache.get_cache(key)     # got.data: one verified buffer per block
+        pinned = cache.pin_cache(key)  # stays in place until unpin_cache(pinned.hold)
 
 `Connection` describes the common parameters and errors. `connect_async` provides the asyncio
 client.
@@ -55,7 +55,7 @@ CLOSE_MS: Final = 2_000
 """Time allowed for releasing holds on close. Session lease expiry releases the rest."""
 FILLED_IN: Final = ("client", "directories", "boot")
 OWN: Final = [name for name in attrs.fields_dict(ClientSettings) if name != "endpoints"]
-"""Settings of the connection that are not those of the state machine."""
+"""The settings that configure the connection itself instead of its state machine."""
 LIMITS: Final = {key.field: key for key in KEYS["client"].values() if key.name != "degradation"}
 
 
@@ -91,7 +91,7 @@ def start(
     config: dict[str, Any],
     key: str | Path = "",
 ) -> Loop:
-    """Start the I/O thread of a new connection."""
+    """Validate a new connection's settings and start its I/O thread."""
     token = os.urandom(8).hex()
     addresses = (
         [each.strip() for each in endpoints.split(",")] if isinstance(endpoints, str) else endpoints
@@ -123,7 +123,10 @@ def start(
 def open_loop(
     config: ClientConfig, own: ClientSettings, make_wire: Callable[[str], LoopWire]
 ) -> Loop:
-    """Connect to `config.directories`, which may be a cell list. Raises ValueError."""
+    """Connect to `config.directories`, which may be a cell list.
+
+    Raises ValueError for an invalid cell list or routing options.
+    """
 
     def single(config: ClientConfig) -> Loop:
         return Loop(config, partial(make_wire, config.client))
@@ -178,8 +181,7 @@ def config_of(
         if limit is not None and name in OWN and type(value) is int and value > limit.high:
             raise ValueError(f"{name} must be at most {limit.high}, not {value}")
     values = {name: value for name, value in values.items() if name not in OWN}
-    # The seed of the jitter in pauses: random, unless the caller gives one to have the same pauses
-    # each time.
+    # The retry jitter is seeded randomly, unless the caller passes a seed to make it reproducible.
     values = {
         "seed": int.from_bytes(os.urandom(8), "big"),
         **values,
@@ -196,8 +198,8 @@ class Base:
     def __init__(self, loop: Loop) -> None:
         self._loop = loop
         self._nearby = CellNearby(loop.router) if isinstance(loop, CellLoop) else Nearby(loop)
-        self._fillers = ThreadPoolExecutor(2, "pinfold-fill")  # starts no thread until it is used
-        # A named session is there to outlive us; a fresh one ends with us.
+        self._fillers = ThreadPoolExecutor(2, "pinfold-fill")  # starts no thread until first use
+        # A named session outlives this connection. A private one ends with it.
         self._ends = not loop.config.session_name
         self._finalizer = weakref.finalize(
             self, loop.close, end_session=self._ends, timeout_ms=CLOSE_MS
@@ -210,23 +212,25 @@ class Base:
 
     @property
     def found_holds(self) -> tuple[a.HoldLine, ...]:
-        """Holds that the named session already had when it was opened, for example from a previous
-        process. This client should release them. The first command opens the session;
-        `release_request("")` opens it without other effects.
+        """Holds that the named session already had when it was opened.
+
+        They may come from a previous process, and this client should release them. The first
+        command opens the session; `release_request("")` opens it without other effects.
         """
         return self._loop.collect(lambda state: state.session.found)
 
     @property
     def lost_holds(self) -> tuple[HoldId, ...]:
-        """Holds that the directory has ended because their data or the session was lost, oldest
+        """Holds that the directory has ended because their data or session was lost, oldest
         first.
         """
         return self._loop.collect(lambda state: state.lost_holds)
 
     @property
     def counters(self) -> dict[str, int]:
-        """Cumulative counters, such as `retries`, `stale_routes`, `breakers_opened` and
-        `failed.<reason>`.
+        """Cumulative counters by name.
+
+        Examples are `retries`, `stale_routes`, `breakers_opened` and `failed.<reason>`.
         """
         each = self._loop.collect(lambda state: (dict(state.counters),))
         return {
@@ -295,8 +299,9 @@ class Base:
 
 
 class Connection(Base):
-    """A connection to a cluster, created by `connect`. It is thread-safe, but cannot be used in a
-    forked child.
+    """A connection to a cluster, created by `connect`.
+
+    It is thread-safe, but cannot be used in a forked child.
 
     Common parameters:
 
@@ -349,7 +354,7 @@ class Connection(Base):
     def _finish(self, request: Request[T], done: Done) -> T:
         try:
             return request.finish(done.value)
-        except BaseException:  # Ctrl-C, too
+        except BaseException:  # including KeyboardInterrupt
             self._loop.give_back(done)
             raise
 
@@ -360,7 +365,7 @@ class Connection(Base):
         return result
 
     def _run_all(self, requests: Sequence[Request[T]], timeout_ms: int) -> list[T | CallFailed]:
-        """An outcome for each; interrupted, all are given up."""
+        """Return a result or a `CallFailed` for each request. An interrupt cancels them all."""
         read = list(map(self._nearby.read, requests))
         left = [request for request, got in zip(requests, read, strict=True) if got is None]
         asked = self._ask_all(left, timeout_ms) if left else []
@@ -374,18 +379,16 @@ class Connection(Base):
                 try:
                     found.append(self._loop.wait(answer, timeout_ms))
                 except CallFailed as failed:
-                    # Which would keep the caller's buffers.
+                    # The traceback would keep the caller's buffers alive.
                     found.append(failed.with_traceback(None))
         except BaseException:
             for answer in answers[len(found) :]:
                 self._loop.abandon(answer)
-            wait(answers, GRACE_MS / 1000)  # until then the caller's buffers are in use
+            wait(answers, GRACE_MS / 1000)  # the caller's buffers are in use until the calls end
             for value in found:
                 self._loop.give_back(Done(value))
             raise
         return found
-
-    # ---- the six
 
     def put_cache(
         self,
@@ -406,8 +409,9 @@ class Connection(Base):
         copies: int = 1,
         timeout_ms: int = 0,
     ) -> PutDone:
-        """Write a group, one buffer per block, and wait until it is readable. `created` is false if
-        it already existed.
+        """Write a group, one buffer per block, and wait until it is readable.
+
+        The result's `created` is false if the group already existed.
 
         `node` and `tier` are placement preferences. `parent` is the preceding group of a prefix
         chain. `priority`, `recompute_cost` and `ttl_ms` are inputs to the eviction policy
@@ -452,10 +456,10 @@ class Connection(Base):
         layout: object = None,
         sizes: object = None,
     ) -> GotGroup:
-        """Read a group, or only the block indexes in `blocks`, and verify the checksums. A cache
-        miss raises `CallFailed`.
+        """Read a group, or only the block indexes in `blocks`, and verify the checksums.
 
-        `layout` and `sizes` are deprecated: verification no longer needs them.
+        A cache miss raises `CallFailed`. `layout` and `sizes` are deprecated: verification no
+        longer needs them.
         """
         request_ = calls.get(
             group, policy=policy, near=near, blocks=blocks, request=request, keep_pin=keep_pin
@@ -486,8 +490,8 @@ class Connection(Base):
     ) -> a.EvictAccepted:
         """Evict a group.
 
-        With `wait`, eviction is deferred until its write and holds end. `await_gone` waits for the
-        space.
+        With `wait`, eviction is deferred until the group's write and holds end. `await_gone` waits
+        until the space is freed.
         """
         return self._run(
             calls.do(c.Evict(calls.id_of(group), expected_epoch, wait), a.EvictAccepted), timeout_ms
@@ -513,9 +517,6 @@ class Connection(Base):
         """Release a pin."""
         return self._run(calls.release(hold, c.Unpin), timeout_ms)
 
-    # ---- many at once: an outcome for each, in order; what can be asked for all of them is asked
-    # once
-
     def put_many(
         self,
         groups: Iterable[tuple[Key, Sequence[Any]]],
@@ -531,11 +532,10 @@ class Connection(Base):
         copies: int = 1,
         timeout_ms: int = 0,
     ) -> list[PutDone | CallFailed]:
-        """Batched `put_cache`. Returns a result or a `CallFailed` for each `(key, blocks)` pair, in
-        order.
+        """Batched `put_cache`. Returns a result or a `CallFailed` for each `(key, blocks)` pair.
 
-        The batch is placed on one node if possible. `parents` gives each group's predecessor in its
-        chain.
+        Results are in input order. The batch is placed on one node if possible. `parents` gives
+        each group's predecessor in its chain.
         """
         prepare = partial(
             chains.puts,
@@ -554,11 +554,11 @@ class Connection(Base):
         return self._run_all(prepare(), timeout_ms)
 
     def find_prefix(self, chain: Sequence[Group], *, request: str = "", timeout_ms: int = 0) -> int:
-        """Return how many chunks from the start of a prompt's chain are cached, and refresh the
-        whole chain.
+        """Return how many chunks from the start of a prompt's chain are cached.
 
-        Call it once per request, with the chunks that the engine has in its own cache too. With
-        `request`, the cached chunks stay pinned until `release_request`.
+        The lookup refreshes the whole chain. Call it once per request, and include the chunks that
+        the engine has in its own cache. With `request`, the cached chunks stay pinned until
+        `release_request`.
         """
         return chains.prefix_length(
             self.locate_chain(chain, request=request, timeout_ms=timeout_ms)
@@ -584,19 +584,20 @@ class Connection(Base):
         ]
 
     def prefetch(self, groups: Sequence[Group], *, near: str = "", timeout_ms: int = 0) -> int:
-        """Start loading groups from SSD and shared stores into memory, and return how many of them
-        are cached in any tier.
+        """Start loading groups from SSD and shared stores into memory.
 
-        This is a hint, and does not wait for the data. Groups from a shared store go to node
-        `near`, if given. `find_prefix` prefetches its prefix without this call.
+        Returns how many of the groups are cached in any tier. This is a hint, and does not wait for
+        the data. Groups from a shared store go to node `near`, if given. `find_prefix` prefetches
+        its prefix without this call.
         """
         return sum([self._run(part, timeout_ms) for part in chains.prefetches(groups, near)])
 
     def load_prefix(
         self, chain: Sequence[Group], buffers: Sequence[Any] | None = None, *, timeout_ms: int = 0
     ) -> list[GotGroup]:
-        """Read chunks in parallel, into `buffers` if given, and return those before the first one
-        that could not be read.
+        """Read chunks in parallel, and return those before the first one that could not be read.
+
+        The data is written to `buffers`, if given.
         """
         results = self._run_all(chains.loads(chain, buffers), timeout_ms)
         return chains.loaded_prefix(results)
@@ -640,11 +641,11 @@ class Connection(Base):
     @contextmanager
     def view(self, group: Group, *, near: str = "", timeout_ms: int = 0) -> Iterator[GotGroup]:
         """Context manager for a verified zero-copy read from a same-host node's shared memory.
-        Falls back to a normal read.
 
-        `data` is valid only inside the `with` block. A view does not pin: if the memory was
-        reclaimed meanwhile, leaving the block raises CallFailed (`StaleCopy`), and anything derived
-        from the data must be discarded. For longer use, take a pin.
+        Falls back to a normal read. `data` is valid only inside the `with` block. A view does not
+        pin: if the memory was reclaimed meanwhile, leaving the block raises CallFailed
+        (`StaleCopy`), and anything derived from the data must be discarded. For longer use, take a
+        pin.
         """
         request = calls.get(group, near=near)
         found = self._nearby.view(request.op) if isinstance(request.op, GetGroup) else None
@@ -679,8 +680,9 @@ class Connection(Base):
     def locate_many(
         self, groups: Sequence[Group], *, near: str = "", timeout_ms: int = 0
     ) -> list[a.Route | a.Missing]:
-        """Return each group's current `Route`, which may become stale, or `Missing` if it is not
-        readable.
+        """Return each group's current `Route`, or `Missing` if it is not readable.
+
+        Routes may become stale.
         """
         return self._run(calls.locate_many(groups, near), timeout_ms)
 
@@ -702,8 +704,6 @@ class Connection(Base):
         """
         op = self._beginning(key, sizes, node, tier, request, keep_pin)
         return self._writer(op, self.run(op, timeout_ms=timeout_ms), timeout_ms)
-
-    # ---- without waiting: the future's `result` is what the call would have given
 
     def submit_put(
         self, key: Key, blocks: Sequence[Any], *, timeout_ms: int = 0, **options: Any
@@ -757,8 +757,6 @@ class Connection(Base):
         """
         return self._loop.take_ended()
 
-    # ---- holds
-
     def pin_prefix(
         self, groups: Sequence[Group], *, request: str = "", near: str = "", timeout_ms: int = 0
     ) -> a.PrefixPinned:
@@ -766,8 +764,9 @@ class Connection(Base):
         return self._run(calls.pin_prefix(groups, request, near), timeout_ms)
 
     def ref(self, group: Group, *, request: str = "", timeout_ms: int = 0) -> a.Referred:
-        """Take a ref, which prevents eviction but allows migration. Release it with
-        `unref(hold)`.
+        """Take a ref, which prevents eviction but allows migration.
+
+        Release it with `unref(hold)`.
         """
         return self._run(calls.do(c.Ref(calls.id_of(group), request), a.Referred), timeout_ms)
 
@@ -785,8 +784,6 @@ class Connection(Base):
         Each has its own response, which may be `Refused`.
         """
         return self._run(calls.batch(bodies), timeout_ms)
-
-    # ---- places
 
     def read(
         self,
@@ -811,9 +808,10 @@ class Connection(Base):
         near: str = "",
         timeout_ms: int = 0,
     ) -> a.Located:
-        """Look up the routes of the longest readable prefix of `groups`, or of all readable groups
-        if `prefix` is false. Routes may become stale. With `touch`, the lookup counts as an access
-        for eviction.
+        """Look up the routes of the longest readable prefix of `groups`.
+
+        If `prefix` is false, look up all readable groups. Routes may become stale. With `touch`,
+        the lookup counts as an access for eviction.
         """
         return self._run(calls.locate(groups, prefix, touch, near), timeout_ms)
 
@@ -906,12 +904,12 @@ class Connection(Base):
     def purge(
         self, tenant: str, model: str = "", *, revision: str = "", timeout_ms: int = 0
     ) -> a.PurgeAccepted:
-        """Evict all groups of a tenant, or those of one model or revision, even if being written,
-        held or unreachable. The revision NAME also matches `NAME#VARIANT`. See `await_purged`.
+        """Evict all groups of a tenant, or those of one model or revision.
+
+        This includes groups that are being written, held or unreachable. The revision NAME also
+        matches `NAME#VARIANT`. See `await_purged`.
         """
         return self._run(calls.do(c.Purge(tenant, model, revision), a.PurgeAccepted), timeout_ms)
-
-    # ---- waiting: until it has happened, or `timeout_ms` (`outcome` "timeout")
 
     def await_readable(self, group: Group, *, timeout_ms: int = 0) -> a.Awaited:
         """Wait until a group is readable.
@@ -943,8 +941,6 @@ class Connection(Base):
         `purge` is the name returned in `PurgeAccepted`.
         """
         return self._run(calls.await_("purged", node=purge), timeout_ms)
-
-    # ---- looking
 
     def describe(self, group: Group, *, timeout_ms: int = 0) -> a.Described:
         """Return a group's metadata, copies and holds."""
@@ -980,13 +976,15 @@ class Connection(Base):
         return self._run(calls.ask(c.Status(calls.NOBODY, ""), a.StatusReport), timeout_ms)
 
     def stat(self, address: str, *, timeout_ms: int = 0) -> NodeStatus:
-        """Return the tier usage, guards and jobs of the node at `address` (a `NodeLine.address`
-        from `status`).
+        """Return the tier usage, guards and jobs of the node at `address`.
+
+        `address` is a `NodeLine.address` from `status`.
         """
         return self._run(calls.node_status(address), timeout_ms)
 
     def explain(self, body: c.Body, *, timeout_ms: int = 0) -> a.Explained:
-        """Dry-run a command: report whether it would be refused, and by which check, transition and
-        holder.
+        """Dry-run a command: report whether it would be refused.
+
+        A refusal names the failed check, the transition and the holder.
         """
         return self._run(calls.explain(body), timeout_ms)

@@ -17,7 +17,10 @@ if TYPE_CHECKING:
 
 @define
 class LocalDevice:
-    """An HBM tier and its node. `checksum_of` gives the algorithm of a stored group, or ""."""
+    """An HBM tier in this process, and its node.
+
+    `checksum_of` returns a stored group's checksum algorithm, or "" for an unknown group.
+    """
 
     tier: HbmTier
     node: NodeName
@@ -26,8 +29,9 @@ class LocalDevice:
 
 
 def choose_checksum(device: LocalDevice | None, group: GroupId, tier: Tier) -> str:
-    """A stored group keeps its algorithm, so that putting the same bytes again succeeds whichever
-    tier is named.
+    """Choose the checksum algorithm of a put.
+
+    A stored group keeps its algorithm, so that putting the same bytes again succeeds in any tier.
     """
     if device is None:
         return best()
@@ -37,9 +41,9 @@ def choose_checksum(device: LocalDevice | None, group: GroupId, tier: Tier) -> s
 def payload(
     device: LocalDevice | None, blocks: Sequence[Any], layout: Layout, checksum: str
 ) -> tuple[tuple[Any, ...], tuple[int, ...]]:
-    """The data and checksums of a write.
+    """Return the data and checksums of a write.
 
-    Tensors stay on the tier's device if it can compute `checksum`.
+    Tensors stay on the tier's device if the device can compute `checksum`.
     """
     if device is not None and checksum == ON_DEVICE:
         blocks = list(blocks)

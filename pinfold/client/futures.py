@@ -1,6 +1,4 @@
-"""The future of `submit_get_into`, which is done only when the caller's buffer is verified and
-filled.
-"""
+"""The future of `submit_get_into`, done only when the caller's buffer is filled and verified."""
 
 from __future__ import annotations
 
@@ -12,31 +10,36 @@ from pinfold.loops.future import Answer
 
 
 class Filling(Answer):
-    """Copies in a worker thread: a busy device must stall neither the caller nor the connection's
-    thread.
+    """A future that fills the caller's buffer in a worker thread.
+
+    A busy device therefore blocks neither the caller nor the connection's thread.
     """
 
     def __init__(self, workers: Executor) -> None:
         self._asked: list[Answer] = []
-        asked = self._asked  # no reference cycle, which would keep the caller's buffer
+        asked = self._asked  # capturing `self` would keep the caller's buffer alive in a cycle
 
         def withdraw() -> None:
             for answer in asked:
-                if not answer.done():  # else this would block until the copy ends
+                # On a finished call, `cancel` would block until the copy ends.
+                if not answer.done():
                     answer.cancel()
 
         super().__init__(withdraw)
         self._workers = workers
 
     def follow(self, answer: Answer) -> None:
-        """End with the result of `answer`. Taking that result fills the buffer."""
+        """Complete with the result of `answer`. Retrieving that result fills the buffer."""
         self._asked.append(answer)
         if self._is_unwanted:
             answer.cancel()
         answer.add_done_callback(lambda done: self.attempt(done.result))
 
     def attempt(self, read: Callable[[], Any]) -> None:
-        """End with the result of `read`. If that is None, `read` has called `follow`."""
+        """Run `read` in a worker thread, and complete with its result.
+
+        A result of None means that `read` has called `chain_to` instead.
+        """
         try:
             self._workers.submit(self._attempt, read)
         except RuntimeError:  # the connection or the interpreter is shutting down
@@ -47,7 +50,7 @@ class Filling(Answer):
         try:
             if not self._is_unwanted and (got := read()) is None:
                 return
-        except BaseException as error:  # noqa: BLE001 - the future raises it
+        except BaseException as error:  # noqa: BLE001 - the error is passed on through the future
             failure = error
         self._asked.clear()
         if not self.settle():

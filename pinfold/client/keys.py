@@ -1,4 +1,4 @@
-"""From a prompt's token IDs to the cache keys of its chunks."""
+"""Derives the cache keys of a prompt's chunks from its token IDs."""
 
 from __future__ import annotations
 
@@ -22,8 +22,9 @@ def chain_keys(
     tenant: str = "default",
     salt: str = "",
 ) -> list[Key]:
-    """Return one key per complete chunk of a prompt, for `find_prefix`, `load_prefix` and
-    `store_chain`.
+    """Return one cache key per complete chunk of a prompt.
+
+    Pass the keys to `find_prefix`, `load_prefix` and `store_chain`.
 
     - `tokens`: the token IDs of one prompt, as a sequence, array or tensor. Each key hashes all
       tokens up to its chunk's end.

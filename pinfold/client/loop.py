@@ -1,5 +1,6 @@
-"""The thread behind a connection: it alone turns the loop of `pinfold/loops/client.py`, and owns
-its wire.
+"""A connection's I/O thread, which alone runs the client loop and owns the transport.
+
+The loop itself is in `pinfold/loops/client.py`.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from pinfold.transport.base import MisuseError, Shared, WireClosed
 
 T = TypeVar("T")
 GRACE_MS: Final = 5_000
-"""How long after its deadline an answer may still come before the loop is said to have died."""
+"""How long to wait past a call's deadline before assuming that the I/O thread is dead."""
 NOTHING: Final = Shared()
 
 
@@ -36,16 +37,16 @@ def clock_ms() -> int:
 
 
 class Loop(ClientLoop):
-    """See the module.
+    """A client loop that runs in its own thread.
 
-    `make_wire` is called in the loop's thread, which then owns the wire; what it raises is raised
-    here.
+    `make_wire` is called in that thread, which then owns the transport. The constructor re-raises
+    any exception from `make_wire`.
     """
 
     def __init__(self, config: ClientConfig, make_wire: Callable[[], LoopWire]) -> None:
         self._prepare(config)
-        # Not an argument of the thread: a thread keeps its arguments alive, and this one may refer
-        # to our owner.
+        # Not passed as a thread argument: a thread keeps its arguments alive, and this one may
+        # refer to the connection that owns the loop.
         self._make_wire: Callable[[], LoopWire] | None = make_wire
         started = threading.Event()
         self._thread = threading.Thread(
@@ -70,7 +71,7 @@ class Loop(ClientLoop):
         return threading.current_thread() is self._thread
 
     def collect(self, read: Callable[[ClientState], tuple[T, ...]]) -> tuple[T, ...]:
-        """Read from the state of each of the connection's state machines."""
+        """Apply `read` to each of the connection's state machines, and concatenate the results."""
         return read(self.machine.state)
 
     def submit_all(
@@ -80,7 +81,8 @@ class Loop(ClientLoop):
         *,
         closing: bool = False,
     ) -> list[Answer]:
-        # Before taking any lock: in a forked child, a thread that no longer exists may hold it.
+        # Check before taking any lock: in a forked child, a thread that no longer exists may hold
+        # it.
         if os.getpid() != self._process:
             raise ConnectionEnded(
                 "a connection cannot be used after a fork: create a new one in the child"
@@ -89,9 +91,7 @@ class Loop(ClientLoop):
 
     @property
     def shared(self) -> Shared:
-        """Memory of nodes on this machine that may be read here and now. A forked child has
-        none.
-        """
+        """The readable shared memory of the nodes on this host. Empty in a forked child."""
         return getattr(self._wire, "shared", None) or NOTHING
 
     @property
@@ -100,13 +100,16 @@ class Loop(ClientLoop):
         return getattr(self._wire, "device", None)
 
     def watch(self, answer: Answer) -> Answer:
-        """`take_ended` will have it: nobody else waits for it."""
+        """Report `answer` through `take_completed` when it is done, if `fileno` has been called."""
         if self._bell >= 0:
             answer.add_done_callback(self._ring)
         return answer
 
     def fileno(self) -> int:
-        """Readable when `take_ended` has something, from the first call on."""
+        """Return a descriptor that is readable when `take_completed` has results.
+
+        Tracking starts with the first call.
+        """
         if self._bell < 0:
             self._bell = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
             weakref.finalize(self, os.close, self._bell)
@@ -122,10 +125,10 @@ class Loop(ClientLoop):
         os.eventfd_write(self._bell, 1)
 
     def wait(self, answer: Answer, timeout_ms: int) -> Any:
-        """The result of a call.
+        """Wait for a call and return its result, or raise its exception.
 
-        Raises what the call raised; interrupted, the call is abandoned, and has let go of its
-        buffers.
+        If the wait is interrupted, the call is abandoned and stops using its buffers before the
+        exception propagates.
         """
         if not answer.done() and self._is_own_thread():
             self.abandon(answer)
@@ -136,12 +139,12 @@ class Loop(ClientLoop):
         try:
             with suppress(TimeoutError):
                 return answer.result(((timeout_ms or self.config.timeout_ms) + GRACE_MS) / 1000)
-            # The clock also runs while the process stands still (SIGSTOP, a debugger): let the
-            # thread have its turn after that.
+            # The clock also advances while the process is suspended (SIGSTOP, a debugger), so give
+            # the I/O thread time to run afterward.
             return answer.result(GRACE_MS / 1000)
         except BaseException as error:
             late = not answer.done() and isinstance(error, TimeoutError)
-            self.abandon(answer)  # also if its answer has come just now
+            self.abandon(answer)  # even if the response has just arrived
             if late:
                 raise WorldError(
                     "the connection's thread is not responding", definite=False
@@ -150,14 +153,14 @@ class Loop(ClientLoop):
             raise
 
     def close(self, *, end_session: bool, timeout_ms: int) -> None:
-        """As `stop`; back when the thread has ended.
+        """Stop the loop as `stop` does, and wait for its thread to exit.
 
-        A second close, and one in a forked child, do nothing.
+        A second call, or a call in a forked child, does nothing.
         """
         if os.getpid() != self._process:
             return
         self.stop(end_session=end_session, timeout_ms=timeout_ms)
-        # From a future's callback it is: nobody waits for himself.
+        # A future's callback runs in the I/O thread, which cannot join itself.
         if threading.current_thread() is not self._thread:
             self._thread.join((timeout_ms + GRACE_MS) / 1000)
 
@@ -177,7 +180,7 @@ class Loop(ClientLoop):
             self.begin(
                 cast(Any, LeaderWire(wire, addresses, clock_ms)) if len(addresses) > 1 else wire
             )
-        except BaseException as error:  # noqa: BLE001 - it is raised where the connection is being made
+        except BaseException as error:  # noqa: BLE001  # re-raised by the constructor
             self._cause = error
             started.set()
             return
@@ -186,11 +189,11 @@ class Loop(ClientLoop):
         try:
             while self.turn() is None:
                 if self.has_told:
-                    # Whoever was answered goes on now, not when Python next takes the lock from us.
+                    # Release the GIL, so that the callers that were just answered run immediately.
                     time.sleep(0)
         except WireClosed:
             pass
-        except BaseException as error:  # noqa: BLE001 - it goes to everybody who waits, and to whoever calls next
+        except BaseException as error:  # noqa: BLE001  # raised to all waiting and future callers
             self._cause = error
         finally:
             self.end()
@@ -200,7 +203,10 @@ _loops: Final[weakref.WeakSet[Loop]] = weakref.WeakSet()
 
 
 def _after_fork_in_child() -> None:
-    """A child may not keep the memory of a node that has ended: nobody there hears of it."""
+    """Drop inherited shared memory and devices in a forked child.
+
+    The child would never learn that a node has exited, and would keep its memory mapped.
+    """
     for loop in _loops:
         wire: Any = loop._wire
         wire.shared = NOTHING

@@ -1,10 +1,9 @@
-"""Groups that a node on this machine has in its memory, read there by the caller's own thread:
-nobody is asked.
+"""Reads from the shared memory of a node on this host, in the caller's thread, without messages.
 
-What such a read may see is what any read by a known route may (specs/failure_model.md): nothing
-older than what this connection knows. So a copy counts only if it was made after the last one that
-the connection has heard of, and after what it had moved or evicted. The node hears later what was
-read, or it would take the hottest groups for cold ones.
+Such a read has the same guarantee as any read by a cached route (specs/failure_model.md): it
+returns nothing older than this connection has seen. A copy is therefore used only if it is no older
+than the last one that the connection knows of, and than the connection's last move or eviction of
+the group. Reads are reported to the node later, or it would treat the hottest groups as cold.
 """
 
 from __future__ import annotations
@@ -28,20 +27,20 @@ from pinfold.transport.buffers import SPOT_BYTES_MIN, SPOTS, land
 
 T = TypeVar("T")
 Seen = list[list[memoryview]]
-"""The pieces of each block, in the memory of the node."""
+"""The pieces of each block, as views of the node's memory."""
 Take = Callable[[Seen], tuple[Buffer, ...] | None]
 
 
 class Nearby:
-    """See the module. For any thread."""
+    """Reads groups from shared memory or from an in-process HBM tier. Thread-safe."""
 
     def __init__(self, loop: Loop) -> None:
         self._loop = loop
 
     def read(self, request: Request[T]) -> T | None:
-        """What a request to read a group brings; None: ask for it as usual.
+        """Serve a read request locally, or return None if it must go over the transport.
 
-        Then its `target` may have been written to.
+        Even if the result is None, the request's `target` may have been written to.
         """
         if type(request.op) is not GetGroup:
             return None
@@ -92,7 +91,11 @@ class Nearby:
         )
 
     def view(self, op: GetGroup) -> tuple[GotGroup, Callable[[], bool]] | None:
-        """The group where it lies, verified, and whether it still does."""
+        """Return a verified zero-copy view of a group, and a function that tests if it is still
+        valid.
+
+        Return None if the group is not in shared memory.
+        """
         return self._read(op, _in_place)
 
     def _read(self, op: GetGroup, take: Take) -> tuple[GotGroup, Callable[[], bool]] | None:
@@ -119,7 +122,7 @@ def _slabs(shared: Mapping[str, mmap]) -> tuple[tuple[Peer, Slab], ...]:
     for address, memory in shared.items():
         try:
             found.append((Peer(address), Slab(memory)))
-        except ValueError:  # a node of another version: it is asked
+        except ValueError:  # another version's layout: read through the transport
             continue
     return tuple(found)
 
@@ -140,13 +143,15 @@ def _copy(pieces: list[memoryview]) -> Buffer:
 
 
 def _in_place(seen: Seen) -> tuple[Buffer, ...]:
-    """Only a block whose bytes don't lie together is copied."""
+    """Return the blocks as views. Only a block that is not contiguous is copied."""
     return tuple([pieces[0] if len(pieces) == 1 else b"".join(pieces) for pieces in seen])
 
 
 def _taken(slab: Slab, address: Peer, entry: Entry, op: GetGroup, take: Take) -> GotGroup | None:
-    """None if the bytes were not there all the time, or are not those that were sealed: the node
-    looks into that.
+    """Read and verify the requested blocks of a slab entry.
+
+    Return None if the memory was reclaimed during the read or a checksum does not match. The read
+    then goes to the node, which checks the copy.
     """
     count = len(entry.blocks)
     blocks = op.blocks or tuple(range(count))

@@ -19,7 +19,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 def on_callers_streams(method: F) -> F:
-    """Decorate a coroutine function whose arguments may contain tensors."""
+    """Bind a coroutine function to the caller's CUDA streams if its arguments contain tensors."""
 
     def call(*args: Any, **options: Any) -> Any:
         found: list[Any] = []
@@ -55,7 +55,7 @@ def on_callers_streams(method: F) -> F:
 
 
 def _collect(value: Any, found: list[Any]) -> Any:
-    """Add the tensors in `value` to `found`. Returns `value`, with iterators replaced by lists."""
+    """Add the tensors in `value` to `tensors`. Return `value` with iterators replaced by lists."""
     if is_tensor(value):
         found.append(value)
     elif (

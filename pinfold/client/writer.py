@@ -18,14 +18,15 @@ from pinfold.core.requests import AbortWrite
 from pinfold.loops.client import Answer, CallFailed, ConnectionEnded
 
 WINDOW: Final = 64
-"""Maximum blocks in flight. Beyond it, `write` waits for the oldest."""
+"""Maximum blocks in flight. Beyond this, `write` waits for the oldest block."""
 CANCEL_S: Final = 5.0
-"""Time allowed for cancelling the writes in flight."""
+"""Time allowed for canceling the writes in flight."""
 
 
 class Writer:
-    """A streaming write of one group, created by `Connection.begin`. Leaving the `with` block
-    without `seal` aborts it.
+    """A streaming write of one group, created by `Connection.begin`.
+
+    Leaving the `with` block without `seal` aborts the write.
 
         with cache.begin(key, sizes) as writer:
             for index, block in enumerate(blocks):
@@ -58,8 +59,9 @@ class Writer:
 
     @property
     def created(self) -> bool:
-        """Whether this writer creates the group: no other client has written it or is writing
-        it.
+        """Whether this writer creates the group.
+
+        False if another client has written it or is writing it.
         """
         return isinstance(self._begun, a.Created)
 
@@ -111,7 +113,7 @@ class Writer:
         for answer in self._under_way:
             answer.cancel()
         futures.wait(self._under_way, CANCEL_S)
-        with suppress(CallFailed, ConnectionEnded):  # then its time ends it
+        with suppress(CallFailed, ConnectionEnded):  # the write then ends at its deadline
             for hold in holds_in(self._begun):
                 self._submit(Do(Unpin(hold)))
             if isinstance(self._begun, a.Created):
