@@ -1,5 +1,6 @@
-"""Cells issue equal IDs and node names, so results are labeled with their cell, and operations are
-stripped of the labels.
+"""Adds cell labels to results, and strips them from operations.
+
+Labels are needed because different cells issue equal IDs and node names.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ def _rewrite(value: Any, change: Callable[[str, Any], Any], field: str = "") -> 
 
 
 def label(value: Any, cell: str, addresses: set[str]) -> Any:
-    """Label a result, and add its node addresses to `addresses`."""
+    """Label the IDs and node names in a result, and add its node addresses to `addresses`."""
 
     def change(field: str, part: Any) -> Any:
         if not isinstance(part, str):
@@ -56,20 +57,24 @@ def label(value: Any, cell: str, addresses: set[str]) -> Any:
 
 
 def split(node: str) -> tuple[str, str]:
-    """The cell, if any, and the node of `CELL/NODE`."""
+    """Split `CELL/NODE` into the cell and the node. The cell is "" if there is none."""
     cell, slash, name = node.partition("/")
     return (cell.lower(), name) if slash and ":" not in cell else ("", node)
 
 
 def near_in(cell: str, near: str, home: str) -> str:
-    """A preferred node applies only in its own cell, which is the home cell by default."""
+    """Return the preferred node to use in `cell`, or "" if `near` belongs to another cell.
+
+    A node name without a cell belongs to the home cell.
+    """
     named, node = split(near)
     return node if (named or home or cell) == cell else ""
 
 
 def strip(op: Any, cell: str = "", home: str = "") -> tuple[Any, set[str]]:
-    """The operation as `cell` receives it, and the cells that its labels name: "" for an ID without
-    a label.
+    """Return the operation as `cell` receives it, and the cells that its labels name.
+
+    An ID without a label contributes "".
     """
     named = set[str]()
 

@@ -1,6 +1,6 @@
-"""The loop of a connection over cells.
+"""The loop of a connection that spans several cells.
 
-Its thread submits follow-up steps, probes silent cells and rereads the cell list.
+Its thread submits follow-up steps, probes unresponsive cells and rereads the cell list.
 """
 
 from __future__ import annotations
@@ -34,7 +34,10 @@ CHORES_MS: Final = 250
 
 
 class CellLoop(Loop):
-    """`open_loop` connects to one cell. The inherited state machine is never stepped."""
+    """A loop that forwards each operation to the loops of the cells involved.
+
+    `open_loop` connects to one cell. The inherited state machine is never stepped.
+    """
 
     def __init__(
         self,
@@ -49,7 +52,7 @@ class CellLoop(Loop):
         self._ready = SimpleQueue[Call | None]()
         self._changing = threading.RLock()
         self._removed: dict[Cell, int] = {}
-        """Cells that stay open until this time, for calls in flight."""
+        """Removed cells, each with the time until which it stays open for calls in flight."""
         self._probes: dict[Cell, Answer] = {}
         self._complaint = ""
         self.set_cells(entries)
@@ -88,7 +91,7 @@ class CellLoop(Loop):
             router.cells, self._entries = cells, entries
 
     def _open(self, name: str, addresses: Sequence[str]) -> Cell:
-        # A cell that is added again must see a new client.
+        # Use a new client ID, so that a cell that is removed and added again sees a new client.
         config, token = self.config, os.urandom(8).hex()
         near, client = (
             labels.near_in(name, config.near, self.router.home),
@@ -120,7 +123,7 @@ class CellLoop(Loop):
             or not isinstance(cast(Any, timeout_ms), int)
             or timeout_ms < 0
         ):
-            # Which reports the misuse.
+            # Any cell's loop reports the misuse with the usual error.
             return next(iter(self.router.cells.values())).loop.submit_all(ops, timeout_ms)
         self._check(closing)
         deadline_ms = clock_ms() + (timeout_ms or self.config.timeout_ms)
@@ -218,7 +221,7 @@ class CellLoop(Loop):
 
 
 class CellNearby:
-    """`Nearby` in the cell that a read would try first."""
+    """A `LocalReader` that reads from the cell that a get would try first."""
 
     def __init__(self, router: Router) -> None:
         self._router = router

@@ -26,7 +26,10 @@ class SpanningPins(a.PrefixPinned):
 
 @define
 class FleetStatus(a.StatusReport):
-    """Totals. `cells` has each cell's own report, or None if the cell is not responding."""
+    """The status totals of all cells.
+
+    `cells` has each cell's own report, or None if the cell is not responding.
+    """
 
     cells: Mapping[str, a.StatusReport | None] = attrs.Factory(dict)
 
@@ -65,9 +68,10 @@ def status(cells: Mapping[str, a.StatusReport | None]) -> FleetStatus:
 
 
 def page(pages: Sequence[a.Listed], limit: int) -> a.Listed:
-    """The page ends where any cell has more.
+    """Merge one listing page from each cell.
 
-    It exceeds `limit` only to keep the lines of one group together.
+    The merged page ends at the earliest point after which any cell has more groups. It exceeds
+    `limit` only to keep the lines of one group together.
     """
     lines = sorted((line for each in pages for line in each.groups), key=lambda line: line.group)
     ends = [each.last for each in pages if each.more] + (
@@ -78,8 +82,9 @@ def page(pages: Sequence[a.Listed], limit: int) -> a.Listed:
 
 
 def eviction(answers: Sequence[Any]) -> Any:
-    """A cell that keeps the group outweighs one that evicts it, which outweighs one that does not
-    have it.
+    """Return the most significant of the cells' responses to an `Evict`.
+
+    A cell that keeps the group outweighs one that evicts it, which outweighs one that lacks it.
     """
 
     def weight(answer: Any) -> int:

@@ -1,6 +1,7 @@
-"""How each operation spans cells.
+"""Plans that run each operation across cells.
 
-A plan does no I/O: it yields one step per cell, and receives the outcome of each.
+A plan is a generator that does no I/O: it yields one step per cell, and receives each step's
+outcome.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from pinfold.core.ids import GroupId, HoldId, Reason, State
 class Probe(NamedTuple):
     """A read-only lookup that waits at most `cell_wait_ms`.
 
-    Its outcome is a `Route` or `Missing` by group, or `CallFailed`.
+    Its outcome maps each group to a `Route` or `Missing`, or is a `CallFailed`.
     """
 
     groups: Sequence[GroupId] = ()
@@ -73,7 +74,10 @@ def plan(router: Router, op: Any) -> Plan[Outcome]:
 
 
 def _in_one_cell(router: Router, op: Any, items: Sequence[Any], named: set[str]) -> Plan[Outcome]:
-    """Writes, batches, and operations whose hold, copy or node names a cell."""
+    """Plan an operation that must run in exactly one cell.
+
+    This covers writes, batches, and operations whose hold, copy or node names a cell.
+    """
     cells, written = router.cells, [item.spec for item in items if hasattr(item, "spec")]
     for spec in written if router.needs_keys else ():
         router.note_key(spec.group, spec.key)
@@ -107,8 +111,9 @@ def _in_one_cell(router: Router, op: Any, items: Sequence[Any], named: set[str])
 
 
 def _search(cells: Iterable[Cell], group: GroupId) -> Plan[Cell | None]:
-    """The first cell that can read the group, or else one that is writing it or has an unreachable
-    copy.
+    """Probe `cells` and return the first that can read the group.
+
+    Failing that, return one that is writing the group or has an unreachable copy, or else None.
     """
     probed = yield dict.fromkeys(cells, Probe([group]))
     seen = {cell: found[group] for cell, found in probed.items() if isinstance(found, dict)}
@@ -121,7 +126,7 @@ def _search(cells: Iterable[Cell], group: GroupId) -> Plan[Cell | None]:
 
 
 def _follow(router: Router, op: Any, body: Any, group: GroupId) -> Plan[Outcome]:
-    """Run an operation on one group in the cell that has the group."""
+    """Plan a single-group operation in the cell that has the group."""
     cell = router.first(group)
     if cell is None or cell.silent or isinstance(body, c.Await | c.Explain):
         candidates = router.others(group, None)
@@ -129,7 +134,8 @@ def _follow(router: Router, op: Any, body: Any, group: GroupId) -> Plan[Outcome]
         cell = found or cell or min(router.cells.values(), key=lambda each: each.silent)
     outcome: Outcome = (yield {cell: op})[cell]
     if isinstance(outcome, CallFailed) and outcome.refusal.reason in ELSEWHERE:
-        # An abandoned hold is released in the background.
+        # These are safe to retry after an unknown outcome: an abandoned hold is released in the
+        # background.
         if outcome.definite or isinstance(body, GetGroup | c.Pin | c.Ref):
             if other := (yield from _search(router.others(group, cell), group)):
                 cell, outcome = other, (yield {other: op})[other]
@@ -146,8 +152,9 @@ def _by_cell(pairs: Iterable[tuple[Cell | None, GroupId]]) -> dict[Cell, tuple[G
 
 
 def _look_up(router: Router, op: Any, body: c.Locate | c.PinPrefix) -> Plan[Outcome]:
-    """Ask the owners, probe the other cells for the rest, and pin or refresh groups only where the
-    probe found them.
+    """Plan a lookup: ask each group's owner cell, then probe the other cells for the misses.
+
+    In those other cells, a group is pinned or refreshed only where the probe found it.
     """
     routes: dict[GroupId, a.Route] = {}
     holds: dict[GroupId, HoldId] = {}
@@ -188,7 +195,7 @@ def _look_up(router: Router, op: Any, body: c.Locate | c.PinPrefix) -> Plan[Outc
         isinstance(op, AskEveryCell),
     )
     spare = {cell for cell in owners.values() if cell and cell.silent}
-    # Only a lookup that has no other owner waits for a silent one.
+    # Wait for an unresponsive owner only if the lookup has no other owner.
     if spare == set(owners.values()):
         spare.clear()
     yield from ask((cell, group) for group, cell in owners.items() if cell not in spare)
@@ -253,14 +260,20 @@ def _look_up(router: Router, op: Any, body: c.Locate | c.PinPrefix) -> Plan[Outc
 
 
 def _responding(router: Router, needed: Iterable[Cell | None] = ()) -> Plan[list[Cell]]:
-    """The cells that respond promptly, and the `needed` ones in any case."""
+    """Return the cells that respond promptly plus the `needed` ones, or all cells if that is
+    none.
+    """
     cells, sure = list(router.cells.values()), set(needed)
     probed = yield {cell: Probe() for cell in cells if not cell.silent and cell not in sure}
     return [cell for cell in cells if cell in sure or isinstance(probed.get(cell), dict)] or cells
 
 
 def _evict(router: Router, op: Any, items: Sequence[Any]) -> Plan[Outcome]:
-    """An epoch has a meaning in one cell only, so a conditional eviction follows the group."""
+    """Plan an eviction in all responsive cells.
+
+    An epoch is meaningful in one cell only, so a conditional eviction runs only in the group's
+    cell.
+    """
     if any(item.expected_epoch for item in items):
         alone = isinstance(op.body, c.Evict)
         return (
@@ -293,8 +306,10 @@ def _evict(router: Router, op: Any, items: Sequence[Any]) -> Plan[Outcome]:
 
 
 def _release(router: Router, op: Any, request: str) -> Plan[Outcome]:
-    """A release that times out continues in the background, so the caller need not wait for a
-    silent cell.
+    """Plan a `ReleaseRequest` in every cell that may have the request's holds.
+
+    A release that times out continues in the background, so the caller need not wait for an
+    unresponsive cell.
     """
     steps: dict[Cell, Any] = {}
     for cell in router.cells.values():
@@ -338,7 +353,7 @@ def _ask_node(router: Router, op: AskNode) -> Plan[Outcome]:
 
 
 def _everywhere(router: Router, op: Any, body: Any) -> Plan[Outcome]:
-    """Purges, listings and the like, which succeed only if they succeed in every cell."""
+    """Plan an operation that must succeed in every cell, such as a purge or a listing."""
     cells, want = list(router.cells.values()), getattr(body, "want", "")
     if (isinstance(body, c.Drain) or want == "drained") and len(cells) > 1:
         return failure(

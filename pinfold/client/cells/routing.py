@@ -33,7 +33,10 @@ def _hash(data: bytes) -> int:
 
 @lru_cache(maxsize=4_096)
 def owner_of(token: bytes, names: Sequence[str], routing: str) -> str:
-    """`token` has at least two bytes. `names` is a sorted tuple."""
+    """Return the name of the cell that owns a routing token.
+
+    `token` has at least two bytes. `names` is a sorted tuple.
+    """
     if routing == "consistent":
         return max(names, key=lambda name: _hash(token + name.encode()))
     number = int.from_bytes(token[:2], "big")
@@ -46,14 +49,15 @@ class Cell:
     loop: Loop
     nearby: Nearby
     silent: bool = False
-    """A lookup has timed out. Until a background probe succeeds, only calls that need this cell use
-    it.
+    """Whether a lookup in this cell has timed out.
+
+    Until a background probe succeeds, only calls that need this cell use it.
     """
     addresses: set[str] = field(factory=set)
     _quiet_until: float = 0.0
 
     def note(self, failed: CallFailed | None) -> None:
-        """Record the outcome of a probe."""
+        """Record the outcome of a probe. `failed` is None if it succeeded."""
         if failed and self.silent and monotonic() >= self._quiet_until:
             self._quiet_until = monotonic() + WARN_S
             LOG.warning("pinfold: lookups skip cell %s until it responds (%s)", self.name, failed)
@@ -61,7 +65,10 @@ class Cell:
 
 
 class Router:
-    """The current cells, and where groups belong and were last found. Thread-safe."""
+    """The current cells, with each group's owner and the cell where it was last found.
+
+    Thread-safe.
+    """
 
     def __init__(self, options: ClientSettings) -> None:
         for name, choices in (("routing", ROUTINGS), ("route_by", ROUTE_BY)):
@@ -75,7 +82,7 @@ class Router:
             )
         self.options, self.home = options, options.home.strip().lower()
         self.cells: dict[str, Cell] = {}
-        """Sorted by name. Replaced, never modified."""
+        """The cells, sorted by name. The dict is replaced, never modified."""
         self._lock = Lock()
         self._tokens = OrderedDict[GroupId, bytes]()
         self._found = OrderedDict[GroupId, str]()
@@ -92,7 +99,10 @@ class Router:
         return self.options.route_by in ("model", "layer")
 
     def note_key(self, group: GroupId, key: Key) -> None:
-        """Operations carry only group IDs, which reveal neither the model nor the layer."""
+        """Remember a group's routing token, derived from the model or layers in its key.
+
+        Operations carry only group IDs, which reveal neither.
+        """
         fields = (key.tenant, key.model) if self.options.route_by == "model" else key.layers
         self._remember(self._tokens, group, _hash(ascii(fields).encode()).to_bytes(8, "big"))
 
@@ -101,9 +111,9 @@ class Router:
             self._remember(self._found, group, cell.name)
 
     def owner(self, group: GroupId) -> Cell | None:
-        """The cell that receives the group's writes.
+        """Return the cell that receives the group's writes.
 
-        None if that depends on a key that the caller has not supplied.
+        Return None if that depends on a key that the caller has not supplied.
         """
         cells, by = self.cells, self.options.route_by
         if self.home:
@@ -118,12 +128,12 @@ class Router:
         return None if token is None else cells[owner_of(token, tuple(cells), self.options.routing)]
 
     def first(self, group: GroupId) -> Cell | None:
-        """The cell to read from first."""
+        """Return the cell to read from first: where the group was last found, or else its owner."""
         found = self.cells.get(self._found.get(group, ""))
         return found if found and not found.silent else self.owner(group)
 
     def others(self, group: GroupId, asked: Cell | None) -> list[Cell]:
-        """The cells to search after a miss, the owner first."""
+        """Return the cells to search after a miss in `asked`, the owner first."""
         owner = self.owner(group)
         cells = self.cells.values() if self.options.ask_others or owner is None else [owner]
         return sorted(

@@ -1,7 +1,7 @@
-"""Executes plans.
+"""Executes the plans of multi-cell operations.
 
-A call ends only after all its steps have ended, so that nothing uses the caller's buffers
-afterwards.
+A call ends only after all its steps have ended, so that no step uses the caller's buffers
+afterward.
 """
 
 from __future__ import annotations
@@ -28,7 +28,8 @@ Listener = Callable[[Any], None]
 class Call:
     """One plan in progress.
 
-    `proceed` schedules its next `steps`, and `release` submits an operation in the background.
+    `proceed` schedules the plan's next `steps`, and `release` submits an operation in the
+    background.
     """
 
     def __init__(
@@ -49,14 +50,14 @@ class Call:
         self._lock = Lock()
 
     def advance(self, outcomes: Any = None) -> bool:
-        """Compute the next steps. False if the call has ended instead."""
+        """Compute the plan's next steps. Return False if the call has ended instead."""
         try:
             self.steps = self._plan.send(outcomes)
             while not self.steps:
                 self.steps = self._plan.send({})
         except StopIteration as stop:
             self._end(stop.value)
-        except Exception as error:  # noqa: BLE001 - the future raises it
+        except Exception as error:  # noqa: BLE001 - the error is passed on through the future
             self._end(error)
         return bool(self.steps)
 
@@ -74,7 +75,7 @@ class Call:
             self._proceed(self)
 
     def _end(self, outcome: Done | BaseException) -> None:
-        """Release the holds that the caller does not receive."""
+        """Complete the call's future, and release the holds that the caller does not receive."""
         self.steps = {}
         self.sent.clear()
         self._plan.close()
@@ -102,7 +103,9 @@ def _cancel(answers: list[Answer]) -> None:
 def dispatch(
     router: Router, calls: Iterable[Call], least_ms: int, *, closing: bool = False
 ) -> None:
-    """Submit the calls' steps, batched by cell. Each step gets at least `least_ms`."""
+    """Submit the calls' steps, batched by cell. Each step's timeout is at least
+    `min_timeout_ms`.
+    """
     now = clock_ms()
     batches: dict[tuple[Cell, int], list[tuple[Call, Op]]] = {}
     probes: dict[Cell, list[tuple[dict[Any, None], list[Listener]]]] = {}
@@ -142,7 +145,10 @@ def dispatch(
 def probe(
     cell: Cell, groups: Iterable[Any], wait_ms: int, listeners: Iterable[Listener] = ()
 ) -> Answer:
-    """One lookup for all `listeners`. It also determines whether the cell is silent."""
+    """Send one lookup to a cell on behalf of all `listeners`.
+
+    Its outcome also determines whether the cell counts as unresponsive.
+    """
 
     def hear(outcome: Any) -> None:
         if isinstance(outcome, Done):
