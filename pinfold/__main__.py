@@ -1,4 +1,4 @@
-"""`python -m pinfold` is the command `pinfold`."""
+"""Runs the `pinfold` command for `python -m pinfold`."""
 
 from pinfold.cli import main
 

@@ -67,7 +67,7 @@ class Member:
 
 
 class _Replies:
-    """Collects a client machine's answers to its caller."""
+    """Collects a client state machine's replies to its caller."""
 
     def __init__(self, sink: list[tuple[Any, Any]]) -> None:
         self._sink = sink
@@ -77,7 +77,7 @@ class _Replies:
 
 
 class EmbeddedCluster(VirtualTime):
-    """The cluster.
+    """An in-process cluster of one directory, its nodes and any number of clients.
 
     `tiers_of(node name)` supplies a node's tiers and `stores` the shared stores. By default no data
     is stored.
@@ -107,8 +107,6 @@ class EmbeddedCluster(VirtualTime):
         self.start_directory()
         for name in config.nodes:
             self.start_node(name)
-
-    # ---- life and death
 
     def start_directory(self) -> None:
         """Start the directory from its metadata store, in a new term."""
@@ -144,7 +142,9 @@ class EmbeddedCluster(VirtualTime):
         self._step(member, Tick())
 
     def node_config(self, name: str) -> NodeConfig:
-        """The configuration with which a node starts. Override it for nodes that differ."""
+        """Return the configuration with which a node starts. Override this for nodes that
+        differ.
+        """
         rooms = tuple(TierRoom(tier, slots) for tier, slots in self.config.tiers)
         stores = tuple(spec.name for spec in self.config.directory.stores)
         return NodeConfig(
@@ -159,6 +159,7 @@ class EmbeddedCluster(VirtualTime):
         )
 
     def _bytework(self, name: str) -> InlineByteWork:
+        """Build a node's storage I/O executor, and the shared stores on first use."""
         if self._shared is None:
             from pinfold.backends.tiers.memory_tier import MemoryTier, PhantomTier
 
@@ -195,8 +196,6 @@ class EmbeddedCluster(VirtualTime):
         self.wire.remove(client)
         del self.members[client]
 
-    # ---- time
-
     def _round(self) -> bool:
         busy = False
         while (delivery := self.wire.deliver_next(self.now)) is not None:
@@ -218,6 +217,7 @@ class EmbeddedCluster(VirtualTime):
         return busy
 
     def _tick(self, member: Member) -> bool:
+        """Deliver a `Tick` to a member whose alarm is due. Return whether it made progress."""
         self._step(member, Tick())
         alarm = member.driver.alarm
         return (
@@ -242,8 +242,6 @@ class EmbeddedCluster(VirtualTime):
             if member.driver.alarm is not None:
                 yield member.driver.alarm
 
-    # ---- calls
-
     def tell(self, client: str, event: Any) -> None:
         """Deliver an event (`Call`, `CancelCall`) to a client."""
         self._step(self.members[client], event)
@@ -266,8 +264,6 @@ class EmbeddedCluster(VirtualTime):
                     f"deadlock: call {number} has no response and no events are pending"
                 )
             self.now = later
-
-    # ---- looking
 
     @property
     def directory(self) -> Directory:

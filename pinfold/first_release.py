@@ -1,9 +1,8 @@
-"""Converts data of the first release (record format 2, block file format 1). No other module knows
-these formats.
+"""Converts data of the first release (record format 2, block file format 1).
 
-Every converted file is first written to a staging folder beside its original. Only when all have
-succeeded do they replace their originals, each by one rename, so a run that is interrupted there is
-completed by the next one.
+No other module knows these formats. Every converted file is first written to a staging folder
+beside its original. Only when all have succeeded do they replace their originals, each by one
+rename, so the next run completes one that was interrupted at that stage.
 """
 
 from __future__ import annotations
@@ -53,7 +52,10 @@ from pinfold.core.plain import pack, unpack
 STAGING: Final = ".migrating"
 PREAMBLE: Final = struct.Struct("<8sHHIIIQ")
 NODE_FIELDS: Final = 8
-"""The later fields of a node's record counted blocks. Its next registration reports them again."""
+"""The leading fields of an old node record that are kept.
+
+The remaining fields counted blocks, and the node reports them again when it registers.
+"""
 Tables = dict[str, dict[Any, Any]]
 
 
@@ -133,7 +135,7 @@ def _stage(paths: list[Path]) -> tuple[list[Path], list[Path]]:
 
 
 def _spec(old: Any) -> Spec:
-    """Today's spec also has the key's `root` and a `checksum`."""
+    """Convert an old spec, adding the key's `root` and the `checksum` of the current format."""
     return unpack(Spec, [old[0], [*old[1], ""], *old[2:], best()])
 
 
@@ -155,7 +157,7 @@ def _damaged(path: Path) -> CannotMigrate:
 
 
 def _header(path: Path) -> dict[str, Any] | None:
-    """The header of a block file of format 1; None for another format."""
+    """Read the header of a block file of format 1. Return None for another format."""
     with path.open("rb") as file:
         magic, version, _, offset, length, expected, size = PREAMBLE.unpack(
             file.read(PREAMBLE.size).ljust(PREAMBLE.size)
@@ -175,7 +177,9 @@ def _header(path: Path) -> dict[str, Any] | None:
 def _convert_file(
     path: Path, header: dict[str, Any], ids: dict[GroupId | None, GroupId]
 ) -> tuple[CopyId, tuple[Spec, bytes]]:
-    """Verify the blocks, and checksum them as a put does today, so that putting the same data again
+    """Verify a block file and stage it in the current format.
+
+    The checksums are recomputed as a put now computes them, so that putting the same data again
     succeeds.
     """
     copy, old = CopyId(*header["copy"]), _spec(header["spec"])
@@ -200,7 +204,9 @@ def _convert_file(
 
 
 def _records(folder: Path) -> tuple[StoreIdentity, Tables] | None:
-    """The plain records of a store of format 2; None for another format."""
+    """Read the undecoded records of a metadata store of format 2. Return None for another
+    format.
+    """
     try:
         with LmdbStore(
             folder, dict.fromkeys(RECORD_TYPES, tuple), readonly=True, versions=2
@@ -214,9 +220,10 @@ def _records(folder: Path) -> tuple[StoreIdentity, Tables] | None:
 def _convert_store(
     path: Path, identity: StoreIdentity, old: Tables, files: dict[CopyId, tuple[Spec, bytes]]
 ) -> None:
-    """As after a restore, nodes and shared stores report their groups.
+    """Stage a metadata store in the current format, as if it had been restored from a backup.
 
-    Objects converted in this run are recorded at once.
+    Nodes and shared stores then report their groups. Objects converted in this run are recorded
+    immediately.
     """
     nodes = {
         name: unpack(Node, [*record[:NODE_FIELDS], 0])

@@ -1,5 +1,4 @@
-"""The lifecycle, written out: `specs/lifecycle.md` is made from `core/directory/records/table.py`
-and from nothing else.
+"""Generates `specs/lifecycle.md` from the transition table, `core/directory/records/table.py`.
 
 python -m pinfold.lifecycle > specs/lifecycle.md
 """
@@ -18,28 +17,34 @@ from pinfold.core.errors import REFUSALS
 from pinfold.core.ids import Role, State
 
 MEANINGS: Final[dict[State, tuple[str, str]]] = {
-    State.WRITING: ("space reserved at the owner, blocks arriving, not sealed", "nowhere"),
+    State.WRITING: (
+        "space is reserved at the owner, and blocks are arriving but not yet verified",
+        "nowhere",
+    ),
     State.LOCAL: (
         "the owner node has the authoritative copy, in one of its tiers",
         "owner, replicas",
     ),
     State.MIGRATING_OUT: (
         (
-            "as LOCAL, and a copy is being made elsewhere; if the source was lost: no "
+            "like LOCAL, while the group is copied elsewhere; if the source is lost, there is no "
             "authoritative copy until the move ends"
         ),
         "source, replicas",
     ),
     State.REMOTE: (
-        "no node owns it; the authoritative copy is in a shared store",
+        "no node owns the group; the authoritative copy is in a shared store",
         "store, replicas",
     ),
-    State.MIGRATING_IN: ("as REMOTE, and a node is pulling it in to own it", "store, replicas"),
+    State.MIGRATING_IN: (
+        "like REMOTE, while a node fetches the group to become its owner",
+        "store, replicas",
+    ),
     State.EVICTING: (
-        "no authoritative copy (`reason` says why); some copies are not yet freed",
+        "no authoritative copy (`reason` gives the cause); some copies are not yet freed",
         "nowhere",
     ),
-    State.EVICTED: ("the list of copies is empty; the record may be deleted", "nowhere"),
+    State.EVICTED: ("no copies remain, and the record may be deleted", "nowhere"),
 }
 
 EVENTS: Final[dict[On, str]] = {
@@ -77,48 +82,49 @@ OTHERS: Final[dict[str, str]] = {
     "create_others": (
         "incoming copies become FREEING; readable ones become RETIRING and are never promoted"
     ),
-    "move_ended_others": "unchanged; if the source was lost, as `create_others`",
+    "move_ended_others": "unchanged; if the source was lost, the same as `create_others`",
     "authority_retires": "the authoritative copy becomes RETIRING for its grace period",
     "evict_others": (
         "held copies become RETIRING, absent ones are dropped, and the rest become FREEING"
     ),
     "authority_gone_others": (
-        "a promoted replica becomes AUTHORITATIVE and a move's target FREEING; otherwise as "
-        "`create_others`"
+        "a promoted replica becomes AUTHORITATIVE and a move's target FREEING; otherwise the "
+        "same as `create_others`"
     ),
 }
 
 ROLES: Final = """\
 ## Transitions
 
-The role is that of the affected copy. For `COPY_DONE` and `ENDED`, `REPLICA` means an incomplete replica: an INCOMING copy
-that is not the record's `target`.
+The role is that of the affected copy. For `COPY_DONE` and `ENDED`, `REPLICA` means an incomplete
+replica: an INCOMING copy that is not the record's `target`.
 """
 
 OTHER_ROLES: Final = """\
-An event without a transition is refused with the reason below and the check `legal`. If a transition exists only for other
-roles, the reason is `StaleReport`.
+An event without a transition is refused with the reason below and the check `legal`. If a
+transition exists only for other roles, the reason is `StaleReport`.
 """
 
 HEAD: Final = """\
 # Group lifecycle
 
-Generated from `core/directory/records/table.py` by `python -m pinfold.lifecycle`. See also the [glossary](glossary.md) and the
-[protocol](protocol.md).
+Generated from `core/directory/records/table.py` by `python -m pinfold.lifecycle`. See also the
+[glossary](glossary.md) and the [protocol](protocol.md).
 
-A transition (a row of the table) maps a state, an event and a copy's role to the possible next states. Its preconditions
-(checks) are evaluated in order. The first that fails determines the refusal, and nothing changes (REFUSE-1).
+A transition maps a state, an event and a copy's role to the possible next states. Its preconditions
+(checks) are evaluated in order. The first that fails determines the refusal, and nothing changes
+(REFUSE-1).
 """
 
 
 def text() -> str:
-    """The whole document."""
+    """Return the whole page as Markdown."""
     parts = [HEAD, _states(), _events(), _diagram(), _rows(), _checks(), _effects(), _refusals()]
     return "\n".join(parts)
 
 
 def table(head: Sequence[str], lines: Sequence[Sequence[str]]) -> str:
-    """A Markdown table; pipes in cells are escaped."""
+    """Format a Markdown table, escaping pipes in its cells."""
     made = ["| " + " | ".join(head) + " |", "|" + "---|" * len(head)]
     made += ["| " + " | ".join(cell.replace("|", "\\|") for cell in line) + " |" for line in lines]
     return "\n".join(made) + "\n"
@@ -135,13 +141,10 @@ def _events() -> str:
     )
 
 
-# ---- the diagram
-
-
 def edges() -> dict[tuple[State, State], tuple[On, ...]]:
-    """`(from, to)` -> the events that lead there, in the order of `On`.
+    """Map each `(from, to)` pair of states to the events that cause it, in the order of `On`.
 
-    Rows that stay in their state are left out.
+    Transitions that stay in their state are omitted.
     """
     found: dict[tuple[State, State], dict[On, None]] = {}
     for row in sorted(ROWS, key=lambda row: (row.state, row.on)):
@@ -152,7 +155,7 @@ def edges() -> dict[tuple[State, State], tuple[On, ...]]:
 
 
 def diagram() -> str:
-    """The Mermaid state diagram: every change of state, and no row that stays where it is."""
+    """Return the Mermaid diagram of all state changes, without self-transitions."""
     lines = ["stateDiagram-v2", "    [*] --> WRITING: CREATE"]
     for (source, target), events in edges().items():
         lines.append(f"    {source.name} --> {target.name}: {', '.join(on.name for on in events)}")
@@ -164,13 +167,11 @@ def _diagram() -> str:
     return f"## Diagram\n\n```mermaid\n{diagram()}```\n"
 
 
-# ---- rows, checks, effects
-
-
 def _rows() -> str:
-    """One table per state.
+    """Format one table of transitions per state.
 
-    COPY_DONE and ENDED of REPLICA speak of an INCOMING copy that is not the record's target.
+    For COPY_DONE and ENDED, the role REPLICA means an INCOMING copy that is not the record's
+    target.
     """
     parts = [ROLES]
     head = ("event", "role", "next state", "checks, in order", "other copies", "effects")
@@ -189,7 +190,7 @@ def _order(row: Row) -> tuple[int, int]:
 def _row_line(row: Row) -> tuple[str, ...]:
     checks = ", ".join(f"`{check.name}`" for check in row.checks) or "-"
     role = "any" if row.role is None else row.role.name
-    rest = "stay" if row.others is None else f"`{row.others.__name__}`"
+    rest = "unchanged" if row.others is None else f"`{row.others.__name__}`"
     return (
         f"`{row.on.name}`",
         role,
@@ -201,18 +202,18 @@ def _row_line(row: Row) -> tuple[str, ...]:
 
 
 def checks() -> list[Check]:
-    """Every check of every row once, by name."""
+    """Return the distinct preconditions of all transitions, sorted by name."""
     found = {(check.name, check.refusal): check for row in ROWS for check in row.checks}
     return [found[key] for key in sorted(found)]
 
 
 def condition(function: Callable[..., Any]) -> str:
-    """The expression that a check returns, as it stands in the code."""
+    """Return the source code of the expression that a precondition function returns."""
     tree = ast.parse(textwrap.dedent(inspect.getsource(function)))
     for node in ast.walk(tree):
         if isinstance(node, ast.Return) and node.value is not None:
             return ast.unparse(node.value)
-    raise ValueError(f"{function.__name__} returns nothing")
+    raise ValueError(f"precondition {function.__name__} has no return expression")
 
 
 def meaning(word: str) -> str:
@@ -225,8 +226,9 @@ def _checks() -> str:
         for g in checks()
     ]
     return (
-        "## Checks\n\n`g` is the group's record, `c` the affected copy, `k` values derived from "
-        "its lists (`Known` in `core/directory/records/transitions.py`).\n\n"
+        "## Checks\n\n`group` is the group's record and `copy` the affected copy. `facts` are "
+        "values derived from the group's copies and holds (`Facts` in "
+        "`core/directory/records/transitions.py`).\n\n"
         + table(("check", "condition", "refusal", "meaning"), lines)
     )
 
@@ -236,11 +238,8 @@ def _effects() -> str:
     return "## Effects\n\n" + table(("effect", "meaning"), lines)
 
 
-# ---- refusals
-
-
 def without_row() -> Iterator[tuple[On, State]]:
-    """The pairs that have no row for any role."""
+    """Yield the `(event, state)` pairs that have no transition for any role."""
     for on in On:
         for state in State:
             if not any((state, on, role) in TABLE for role in Role):

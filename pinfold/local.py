@@ -57,7 +57,7 @@ if TYPE_CHECKING:
 DIRECTORY: Final = Peer("directory/0")
 NODE: Final = Peer("node/local")
 READY_S: Final = 30.0
-"""Reading the headers of a large disk takes time."""
+"""Time allowed for the node to start, which reads the headers of all files on its disk."""
 CLOSE_MS: Final = 60_000
 """Time allowed for flushing memory to disk on close."""
 ROUNDS_MAX: Final = 1_000
@@ -102,7 +102,7 @@ class LocalCache(Connection):
         loaded = load({**values, **(settings or {})}).settings
         folder = None if path is None else Path(path)
         slab = None
-        # In this thread, because the current device is per thread.
+        # Create the HBM tier in the caller's thread, because the current device is per thread.
         if loaded.node.hbm_bytes >= SLOT_BYTES:
             from pinfold.backends.tiers.hbm import HbmTier
 
@@ -125,7 +125,7 @@ def _size(given: str | int) -> str:
 
 
 class _Host:
-    """This process, as the loops see it."""
+    """The clock and stop flag that the directory and node loops get from this process."""
 
     fds = ()
 
@@ -143,9 +143,10 @@ class _Host:
 
 
 class _Port:
-    """A wire between machines of one thread: what is sent is there.
+    """An in-memory transport between state machines in one thread, with immediate delivery.
 
-    `copies`: payloads may be looked at after the answer, so they must not be the caller's own.
+    With `copies`, write payloads are copied. That is needed when a tier may read a payload after
+    the response, when the caller may already be reusing its buffers.
     """
 
     ready_fds = ()
@@ -184,7 +185,7 @@ class _Port:
 
 
 class _Wire(_Port):
-    """The client's. While it waits for messages, directory and node have their turns."""
+    """The client's transport, which runs the directory and node loops while it polls."""
 
     def __init__(
         self,
@@ -203,9 +204,10 @@ class _Wire(_Port):
             else LocalDevice(hbm, NodeName(settings.node.name), NODE, self._checksum_of)
         )
         self._open_disk = open_disk
-        self._lock = Lock()  # over the bell
+        self._lock = Lock()  # guards the wakeup descriptor
         self._bell = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
-        # A server has thousands of descriptors: `select.select` takes none above 1023.
+        # Use poll(2): a server may have thousands of descriptors, and `select.select` rejects any
+        # above 1023.
         self._bells = select.poll()
         self._bells.register(self._bell, select.POLLIN)
         self._host = _Host()
@@ -220,15 +222,13 @@ class _Wire(_Port):
             self._await_node()
             self._stack = stack.pop_all()
 
-    # ---- the machines
-
     def _make_directory(
         self, settings: Settings, path: Path | None, ports: dict[str, _Port], log: Log
     ) -> DirectoryLoop:
         def open_store() -> MetadataStore:
-            """Records are not kept: they are made anew from what the disk tier has.
+            """Open a metadata store that persists no group records, only the revision ceiling.
 
-            Only the numbers have to go on.
+            The records are rebuilt from the disk tier.
             """
             kept = (
                 MemoryStore(RECORD_TYPES, check=False)
@@ -244,7 +244,8 @@ class _Wire(_Port):
 
         made: Any = _Port(DIRECTORY, ports)
         store = open_store()
-        # The folder may be a copy whose disk tier is newer.
+        # Skip revisions ahead by the clock: the folder may be a copy whose disk tier is newer than
+        # its metadata.
         floor = floor_at(time.time_ns()) if store.term else 0
         whose = Identity(cluster=store.identity.store_id, floor=lambda: floor)
         loop = DirectoryLoop(
@@ -302,12 +303,14 @@ class _Wire(_Port):
         return loop
 
     def _checksum_of(self, group: GroupId) -> str:
-        """Called from any thread."""
+        """Return a stored group's checksum algorithm, or "". May be called from any thread."""
         record = self._directory.machine.state.groups.get(group)
         return "" if record is None else record.spec.checksum
 
     def _memory(self, slots: int) -> ByteTier:
-        """With numpy, a slab that callers read by themselves."""
+        """Build the DRAM tier. If numpy is installed, it is a slab that callers can read
+        directly.
+        """
         try:
             from pinfold.backends.tiers.dram import DramTier
         except ImportError:
@@ -317,7 +320,7 @@ class _Wire(_Port):
         return tier
 
     def _await_node(self) -> None:
-        """Until the directory gives it groups."""
+        """Run the loops until the directory is ready to place groups on the node."""
         until, links = time.monotonic() + READY_S, self._directory.machine.state.links
         while not any(link.ready for link in links.values()):
             if time.monotonic() > until:
@@ -325,15 +328,13 @@ class _Wire(_Port):
             self._turns()
             self._wait(10)
 
-    # ---- the wire
-
     def send(self, target: str, message: Any) -> None:
         kind = type(message)
         if kind in FROM_CALLERS:
             try:
                 message = unpack(kind, pack(message))
             except (PeerError, TypeError, ValueError, AttributeError) as error:
-                raise MisuseError(f"{kind.__name__} can't be sent: {error}") from error
+                raise MisuseError(f"{kind.__name__} cannot be sent: {error}") from error
         super().send(target, message)
 
     def poll(self, timeout_ms: int, _fds: Sequence[int] = ()) -> list[tuple[Peer, Any]]:
@@ -345,7 +346,7 @@ class _Wire(_Port):
                 return super().poll(0)
 
     def _turns(self) -> None:
-        """Let both go on for as long as one of them has something to do."""
+        """Run the directory and node loops until neither has work to do."""
         for _ in range(ROUNDS_MAX):
             busy = False
             if (
@@ -378,7 +379,10 @@ class _Wire(_Port):
             raise WorldError(f"the cache has stopped with exit code {code}")
 
     def _wait(self, most_ms: int) -> bool:
-        """For a caller, for byte work, or until a machine is due. Whether a caller has rung."""
+        """Wait for a wakeup from a caller, a storage I/O completion or a due timer.
+
+        Return whether a caller woke the loop.
+        """
         dues = [due for due in (self._directory.due_ms, self._node.due_ms) if due is not None]
         wait_ms = max(0, min([most_ms, *[due - self._now_ms() for due in dues]]))
         if self._bell not in self._ringing(wait_ms):
@@ -391,13 +395,15 @@ class _Wire(_Port):
         return [fd for fd, _ in self._bells.poll(wait_ms)]
 
     def _close_store(self) -> None:
-        self._directory.store.close()  # whichever it has now
+        self._directory.store.close()  # the loop may have reopened its store
 
     def _now_ms(self) -> int:
         return self._host.clock_us() // 1_000
 
     def wake(self) -> None:
-        """Harmless on a closed wire: its descriptor may be somebody's file by now."""
+        """Wake the loop. Does nothing after `close`, because the descriptor may have been
+        reused.
+        """
         with self._lock:
             if self._bell >= 0:
                 os.eventfd_write(self._bell, 1)
@@ -408,7 +414,7 @@ class _Wire(_Port):
             self._bell = -1
 
     def close(self) -> None:
-        """The node says goodbye, and writes down what is in memory alone, if it has a disk."""
+        """Shut the node down, flushing memory-only groups to its disk tier if it has one."""
         if self._host.reason:
             return
         self.shared, self.device = Shared(), None

@@ -173,11 +173,11 @@ MOVED: Final = {
         "workload": "generator",
     },
 }
-"""For each current package: the old name of a module, and its path below that package now."""
+"""For each current package, maps a module's old name to its current path below that package."""
 
 
 def resolve_path(name: str) -> str:
-    """Return the current path of a module. A moved package takes its modules along."""
+    """Return the current path of a module, including one whose parent package has moved."""
     parent, _, last = name.rpartition(".")
     if not parent:
         return name
@@ -186,7 +186,7 @@ def resolve_path(name: str) -> str:
 
 
 class AliasFinder:
-    """An import hook that makes an old path a second name of the same module object."""
+    """An import hook that makes an old module path an alias of the current module object."""
 
     def find_spec(self, fullname: str, path: object, target: object = None) -> ModuleSpec | None:
         if not fullname.startswith("pinfold."):
@@ -208,5 +208,6 @@ class AliasFinder:
         sys.modules[old] = import_module(current)
 
 
-# Behind the standard finder, each module of a renamed package would be loaded a second time.
+# Insert the finder first. After the standard finder, each module of a renamed package would be
+# loaded a second time.
 sys.meta_path.insert(0, AliasFinder())
