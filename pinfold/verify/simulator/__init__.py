@@ -1,5 +1,6 @@
-"""Deterministic simulation: a cluster of the production state machines on virtual time, with seeded
-fault injection.
+"""Deterministic simulation of a cluster, with seeded fault injection.
+
+The production state machines run on virtual time.
 """
 
 from pinfold.verify.simulator.api import (

@@ -1,8 +1,8 @@
-"""What callers do to a simulated cluster: one function per action, with small numbers as arguments
-(faults: `trouble.py`).
+"""Client actions of a simulated run: one function per action, with small integers as arguments.
 
-`POOLS` says what each argument may be. An action that makes no sense in a state (to release what
-nobody holds) does nothing, so any list of actions is a run, and runs can be shrunk.
+`POOLS` gives the range of each argument, by parameter name. An action that does not apply in the
+current state, such as a release without a hold, does nothing. Any list of actions is therefore a
+valid run, which allows shrinking. Faults are in `fault_actions.py`.
 """
 
 from __future__ import annotations
@@ -42,30 +42,31 @@ POOLS: dict[str, range] = {
 }
 TIMEOUTS = (200, 600, 1_500, 4_000)
 LENGTHS = (5, 50, 50, 200, 600, 1_500, 3_000, 6_000)
-"""How long faults last: shorter and longer than leases."""
+"""Fault durations in ms, both shorter and longer than the leases."""
 QUERY = Peer("")
 TWIN = "node/n1x"
 
 
 def _place(run: Run, place: int) -> NodeName:
-    """A node, the store, or nowhere in particular."""
+    """Return the location that `place` selects: a node, the shared store, or "" for any node."""
     names = [*map(NodeName, run.world.shape.names), NodeName(""), STORE]
     return names[place % len(names)]
 
 
 def _goal(run: Run, goal: int) -> NodeName:
-    """A node, or the store."""
+    """Return the target that `goal` selects: a node or the shared store."""
     names = [*map(NodeName, run.world.shape.names), STORE]
     return names[goal % len(names)]
 
 
 def process_of(run: Run, node: int) -> Member | None:
-    """The process of a node, or its twin's."""
+    """Return the process of the selected node or of the duplicate node, or None if it is down."""
     names = [f"node/{name}" for name in run.world.shape.names]
     return run.world.members.get((*names, TWIN)[node % (len(names) + 1)])
 
 
 def _kept(run: Run, client: int, which: int) -> Kept | None:
+    """Return one of the client's holds, or None if the client has none."""
     kept = list(run.kept[CLIENTS[client]].values())
     return kept[which % len(kept)] if kept else None
 
@@ -78,9 +79,6 @@ def _do(run: Run, client: int, body: Any, timeout: int = 2) -> None:
 def _ask(run: Run, client: int, op: Any, timeout: int = 2) -> None:
     if CLIENTS[client] in run.world.members:
         run.ask(CLIENTS[client], op, run.world.shape.ms(TIMEOUTS[timeout]))
-
-
-# ---- callers
 
 
 def put(run: Run, client: int, group: int, place: int, flag: int, timeout: int) -> None:
@@ -109,8 +107,9 @@ def get(
 
 
 def hot_spot(run: Run, client: int, group: int, flag: int) -> None:
-    """Put a group, with two copies if `flag` is set, and read it often enough for automatic
-    replication.
+    """Put a group and read it often enough to trigger automatic replication.
+
+    If `flag` is set, the put asks for two copies.
     """
     if CLIENTS[client] in run.world.members:
         run.put(CLIENTS[client], group, NodeName(""), False, TIMEOUTS[2], 1 + flag)
@@ -122,7 +121,11 @@ def hot_spot(run: Run, client: int, group: int, flag: int) -> None:
 
 
 def pin(run: Run, client: int, group: int, policy: int, place: int) -> None:
-    """Any copy near a node; else the group's first copy, which may be gone."""
+    """Pin a copy of a group.
+
+    If `place` selects a node, pin any copy near that node. Otherwise pin the copy from the group's
+    first put, which may no longer exist.
+    """
     of, near = SPECS[group].group, _place(run, place)
     copy = run.first.get(of, NO_COPY) if near in ("", STORE) else NO_COPY
     _do(run, client, c.Pin(of, copy, MovePolicy(policy), run.request(), near))
@@ -138,10 +141,12 @@ def pin_prefix(run: Run, client: int, group: int) -> None:
 
 
 def ref(run: Run, client: int, group: int) -> None:
+    """Take a ref on a group."""
     _do(run, client, c.Ref(SPECS[group].group, run.request()))
 
 
 def release(run: Run, client: int, which: int) -> None:
+    """Release one of the client's holds, and sometimes repeat an earlier release."""
     kept = _kept(run, client, which)
     if kept is not None and CLIENTS[client] in run.world.members:
         again, kept.releasing = kept.releasing, True
@@ -157,7 +162,7 @@ def release_request(run: Run, client: int, which: int) -> None:
 
 
 def create(run: Run, client: int, group: int, place: int) -> None:
-    """A writer that never writes."""
+    """Create a group and never write its data."""
     _do(
         run,
         client,
@@ -166,6 +171,7 @@ def create(run: Run, client: int, group: int, place: int) -> None:
 
 
 def move(run: Run, client: int, group: int, goal: int, flag: int) -> None:
+    """Move a group to a node or the shared store. `flag` allows moving a pinned group."""
     _do(run, client, c.Move(SPECS[group].group, _goal(run, goal), allow_pinned=bool(flag)))
 
 
@@ -191,11 +197,12 @@ def evict(run: Run, client: int, group: int, flag: int) -> None:
 
 
 def purge(run: Run, client: int) -> None:
-    """All groups go. Whoever asks for it waits for the last byte."""
+    """Purge all groups. The client then waits until all of their data is deleted."""
     _do(run, client, c.Purge(SPECS[0].key.tenant))
 
 
 def batch(run: Run, client: int, group: int, other: int, which: int) -> None:
+    """Send a batch of a ref, a pin and possibly an unpin."""
     kept = _kept(run, client, which)
     items: list[Any] = [
         c.Ref(SPECS[group].group, run.request()),
@@ -208,6 +215,7 @@ def batch(run: Run, client: int, group: int, other: int, which: int) -> None:
 
 
 def drain(run: Run, client: int, node: int, flag: int) -> None:
+    """Start draining a node if `flag` is set, or else cancel its drain."""
     names = run.world.shape.names
     _do(run, client, c.Drain(NodeName(names[node % len(names)]), bool(flag)))
 
@@ -218,6 +226,7 @@ def locate(run: Run, client: int, group: int, flag: int) -> None:
 
 
 def look(run: Run, client: int, group: int, kind: int) -> None:
+    """Send the read-only query that `kind` selects."""
     of = SPECS[group].group
     queries = (
         c.Describe(QUERY, "", of),
@@ -229,7 +238,7 @@ def look(run: Run, client: int, group: int, kind: int) -> None:
 
 
 def read_kept(run: Run, client: int, which: int) -> None:
-    """By a route on which the caller has a PIN."""
+    """Read a copy through the route of one of the client's pins."""
     kept = _kept(run, client, which)
     if kept is not None and kept.route is not None and kept.route.address:
         _ask(run, client, ReadRoute(kept.route))
@@ -239,7 +248,7 @@ def cancel_call(run: Run, client: int, which: int) -> None:
     mine = [number for number, asked in run.asked.items() if asked.client == CLIENTS[client]]
     if mine and CLIENTS[client] in run.world.members:
         number = mine[which % len(mine)]
-        if which % 4:  # just when the answer has come
+        if which % 4:  # cancel just as the response arrives
             run.world.members[CLIENTS[client]].meanwhile.append(lambda: run.cancel(number))
         else:
             run.cancel(number)
@@ -251,7 +260,7 @@ def close_session(run: Run, client: int, which: int) -> None:
 
 
 def guard(run: Run, node: int, which: int) -> None:
-    """The engine wants to touch bytes itself."""
+    """Make the engine acquire a guard on a verified copy, for direct access to its data."""
     member = process_of(run, node)
     if member is not None:
         copies = [
@@ -268,19 +277,19 @@ def guard(run: Run, node: int, which: int) -> None:
 
 
 def let(run: Run, which: int) -> None:
+    """Release one of the engine's guards."""
     guards = list(run.guards.values())
     if guards:
         run.let_go(guards[which % len(guards)])
 
 
-# ---- time
-
-
 def advance(run: Run, ms: int) -> None:
+    """Advance virtual time by a short interval."""
     run.world.advance(run.world.shape.ms(ms))
 
 
 def wait(run: Run, pause: int) -> None:
+    """Advance virtual time by a long interval, which may exceed a lease."""
     run.world.advance(run.world.shape.ms(pause))
 
 
@@ -312,10 +321,10 @@ CALLS: dict[Action, int] = {
     advance: 40,
     wait: 5,
 }
-"""How often the seeded driver does what callers do."""
+"""The relative frequency of each client action in a seeded run."""
 
 
 @cache
 def arguments(action: Action) -> dict[str, range]:
-    """What the action's arguments may be, in order."""
+    """Return the range of each of the action's arguments, in parameter order."""
     return {name: POOLS[name] for name in list(signature(action).parameters)[1:]}

@@ -1,7 +1,6 @@
-"""Deterministic simulation: a cluster of the production state machines on virtual time, with seeded
-fault injection.
+"""The simulator's entry points: plan runs, execute them and report their results.
 
-    outcome = simulate(7, steps=400, profile="storm")          # the same outcome on every run and host
+    outcome = simulate(7, steps=400, profile="storm")  # the same on every run and host
     outcome.verdict, outcome.digest, outcome.faults, outcome.reproduce
 
 The seed determines the workload and the profile the fault rates. Invariants are checked after every
@@ -60,9 +59,12 @@ STEPS: Final = 400
 LAST: Final = 40
 SHRINK_SECONDS: Final = 60.0
 CODES: Final = {"fine": 0, "hollow": 3, "unsure": 3, "broken": 1, "stuck": 13, "violated": 12}
-"""Exit codes, from the least to the worst verdict. `hollow`: a fault that the profile promises has
-not happened; `unsure`: the search for an order of the history has met its bound; `broken`: an error
-that is no invariant; `stuck`: LIVE-1.
+"""The exit code of each verdict, from the best verdict to the worst.
+
+- `hollow`: a fault that the profile requires never occurred.
+- `unsure`: the history checker reached its search limit.
+- `broken`: an exception other than an invariant violation was raised.
+- `stuck`: the cluster did not reach quiescence (LIVE-1).
 """
 
 
@@ -74,9 +76,10 @@ class BadRun(PinfoldError):
 
 @define
 class Outcome:
-    """What became of one run.
+    """The result of one simulated run.
 
-    `events`: steps of machines; `actions`: what callers and faults did; ms are of virtual time.
+    `events` counts state machine steps, and `actions` counts client actions and faults. `what`
+    describes the failure. `missing` lists the required faults that never occurred.
     """
 
     seed: int
@@ -98,22 +101,23 @@ class Outcome:
     history: str
     history_ops: int
     story: list[str]
-    """The last events, as lines of the trace; nothing where all was well."""
+    """The last trace lines before a failure. Empty if the run did not fail."""
     reproduce: str
     steps: list[str] = field(factory=list)
-    """The actions of a shrunk failure, in words."""
+    """The actions of a shrunk failing run, in readable form."""
 
     @property
     def wrong(self) -> bool:
-        """Something that must not happen has happened."""
+        """Whether the run failed, with the verdict `violated`, `stuck` or `broken`."""
         return self.verdict in ("violated", "stuck", "broken")
 
 
 @define
 class Plan:
-    """What is to be run.
+    """The parameters of one simulated run.
 
-    `actions`: these instead of the seed's own; `seconds` of virtual time instead of `steps`.
+    `actions`, if given, replaces the actions that the seed generates. `seconds`, if not 0, limits
+    the run by virtual time instead of by `steps`.
     """
 
     seed: int
@@ -130,7 +134,7 @@ class Plan:
     shrink_seconds: float = SHRINK_SECONDS
 
     def words(self, steps: Sequence[Step] | None = None) -> list[str]:
-        """The arguments of `pinfold` for this run, or for the same cluster with other actions."""
+        """Return the `pinfold` arguments for this run, with `steps` as its actions if given."""
         words = ["simulate", "--seed", str(self.seed), "--profile", self.profile.name]
         given = self.actions if steps is None else steps
         if given is not None:
@@ -143,11 +147,11 @@ class Plan:
         return words + (["--mutant", self.mutant] if self.mutant else [])
 
     def command(self, steps: Sequence[Step] | None = None) -> str:
-        """The same as one line for a shell."""
+        """Return the shell command for this run, with `steps` as its actions if given."""
         return shlex.join(["pinfold", *self.words(steps)])
 
     def choose(self, run: Run) -> Iterator[Step]:
-        """The run's actions, one after the other."""
+        """Yield the run's actions, then extra ones until every required fault has occurred."""
         if self.actions is not None:
             yield from self.actions
             return
@@ -177,7 +181,10 @@ class Plan:
 def plan(
     seed: int, *, profile: str = "storm", actions: Sequence[Any] | None = None, **more: Any
 ) -> Plan:
-    """A plan from what a caller says. Raises `BadRun` for a profile or an action that is none."""
+    """Validate the arguments and build a plan.
+
+    Raises `BadRun` for an unknown profile or an invalid action.
+    """
     if profile not in PROFILES:
         raise BadRun(f"unknown profile {profile!r}: choose one of {', '.join(PROFILES)}")
     with registered(more.get("faults")):
@@ -212,15 +219,21 @@ def _is_outside(number: int, pool: range) -> bool:
 def simulate(
     seed: int, *, steps: int = STEPS, profile: str = "storm", mutant: str = "", seconds: float = 0.0
 ) -> Outcome:
-    """One run: `steps` actions (or `seconds` of virtual time), more until each fault of the profile
-    has happened, then rest. `mutant` plants a fault of `pinfold/verify/faults`. Raises `KeyError`
-    for an unknown fault, `BadRun` for an unknown profile.
+    """Run one simulation and return its result.
+
+    The run takes `steps` actions (or `seconds` of virtual time), continues until each fault of the
+    profile has occurred, and then waits for quiescence. `mutant` names a defect from
+    `pinfold.verify.mutants` to inject. Raises `KeyError` for an unknown mutant and `BadRun` for an
+    unknown profile.
     """
     return run_plan(plan(seed, profile=profile, steps=steps, seconds=seconds, mutant=mutant))
 
 
 def run_plan(wanted: Plan, *, shorten: bool = False) -> Outcome:
-    """Play, judge, write down. `shorten`: look for a shorter list of actions that fails alike."""
+    """Execute a plan, check the run and write the requested files.
+
+    With `shorten`, search for a shorter list of actions that fails in the same way.
+    """
     with registered(wanted.faults) as faults:
         return _run(
             evolve(
@@ -270,8 +283,10 @@ def run_all(
     seconds: float = inf,
     stop_at_first: bool = False,
 ) -> list[Outcome]:
-    """Run plans in order, `jobs` at a time in separate processes. `how` runs one, and `tell`
-    receives each outcome. No run starts after `seconds`, or with `stop_at_first` after a failure.
+    """Run plans in order, `jobs` at a time in separate processes.
+
+    `run_one` executes a plan, and `on_result` receives each result. No run starts after `seconds`,
+    or with `stop_at_first` after a failure.
     """
     outcomes, waiting, deadline = list[Outcome](), iter(plans), monotonic() + seconds
     with workers(jobs) if jobs > 1 else nullcontext() as pool:
@@ -293,14 +308,14 @@ def _write(path: Path, lines: Any) -> None:
 
 
 def _failed(error: Exception) -> tuple[str, str, str]:
-    """Verdict, invariant, and what was wrong."""
+    """Return the verdict, the violated invariant and the description of a failed run."""
     if isinstance(error, InvariantViolation):
         return "stuck" if error.invariant == "LIVE-1" else "violated", error.invariant, str(error)
     return "broken", "", "".join(traceback.format_exception(error)).rstrip()
 
 
 def _ended(wanted: Plan, run: Run) -> tuple[str, str, str]:
-    """The same of a run that came to its end."""
+    """Return the verdict, the invariant (always "") and the description of a completed run."""
     absent = (
         [name for name in wanted.profile.promises if name not in run.faults]
         if wanted.actions is None
@@ -349,11 +364,8 @@ def _told(
     )
 
 
-# ---- telling
-
-
 def line(outcome: Outcome) -> str:
-    """One run on one line, with its bounds."""
+    """Format a run's verdict and size as one line."""
     told = outcome
     mutant = f" with {told.mutant}" if told.mutant else ""
     return (
@@ -366,8 +378,9 @@ def line(outcome: Outcome) -> str:
 
 
 def story_of(outcome: Outcome) -> list[str]:
-    """What a run that is not fine has to say: its last events, what was wrong, and the one line
-    that shows it again.
+    """Return a run's last events, its problem and the command that reproduces it.
+
+    The list is empty for the verdict `fine`.
     """
     if outcome.verdict == "fine":
         return []
@@ -376,14 +389,14 @@ def story_of(outcome: Outcome) -> list[str]:
 
 
 def worst(outcomes: Sequence[Outcome]) -> int:
-    """The exit code of several runs: that of the worst verdict."""
+    """Return the exit code of the worst verdict among the runs."""
     order = list(CODES)
     return CODES[max((outcome.verdict for outcome in outcomes), key=order.index, default="fine")]
 
 
 @define
 class Sum:
-    """Several runs together."""
+    """Totals over several runs."""
 
     runs: int = 0
     actions: int = 0
@@ -397,7 +410,7 @@ class Sum:
 
 
 def sum_of(outcomes: Sequence[Outcome]) -> Sum:
-    """Counts added up, coverage joined."""
+    """Add up the counts of several runs and merge their coverage."""
     total, coverage = Sum(), Coverage()
     for outcome in outcomes:
         total.runs += 1
@@ -415,7 +428,7 @@ def sum_of(outcomes: Sequence[Outcome]) -> Sum:
 
 
 def document(outcomes: Sequence[Outcome]) -> dict[str, Any]:
-    """All of it for tools."""
+    """Return the results and their totals as a JSON-compatible dictionary."""
     return {
         "runs": [asdict(outcome) for outcome in outcomes],
         "sum": asdict(sum_of(outcomes)),
@@ -424,7 +437,7 @@ def document(outcomes: Sequence[Outcome]) -> dict[str, Any]:
 
 
 def summary(outcomes: Sequence[Outcome]) -> list[str]:
-    """Several runs for people."""
+    """Format the totals of several runs as lines of text."""
     total = sum_of(outcomes)
     faults = ", ".join(f"{name} {count:,}" for name, count in sorted(total.faults.items()))
     rows, checks = len(total.rows_never_taken), len(total.checks_never_refused)
@@ -447,9 +460,10 @@ PINFOLD: Final = (sys.executable, "-m", "pinfold")
 
 
 def run_twice(wanted: Plan, pinfold: Sequence[str] = PINFOLD) -> Outcome:
-    """Run a plan in two processes: the outcome of both, or, if they differ, a verdict that names
-    the first event that does. `pinfold`: the command to run. Raises `BadRun` if the output of a
-    process can't be read.
+    """Check determinism by running a plan in two processes with different hash seeds.
+
+    Return the common result, or a DET-1 violation that names the first differing event. `pinfold`
+    is the command to run. Raises `BadRun` if the output of a process cannot be parsed.
     """
     with TemporaryDirectory(prefix="pinfold-") as folder:
         traces = [Path(folder) / hash_seed for hash_seed in HASH_SEEDS]
@@ -482,7 +496,7 @@ def run_twice(wanted: Plan, pinfold: Sequence[str] = PINFOLD) -> Outcome:
 
 
 def _arguments(wanted: Plan, trace: Path) -> list[str]:
-    """Those of `pinfold` for this run."""
+    """Return the `pinfold` arguments for a subprocess that writes its trace to `trace`."""
     more = [] if wanted.history is None else ["--history", str(wanted.history)]
     return [*wanted.words(), "--json", "--last", str(wanted.last), "--trace", str(trace), *more]
 

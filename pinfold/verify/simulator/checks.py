@@ -1,8 +1,7 @@
-"""What must be true between machines after every step: the directory's decisions, and what nodes
-and clients really have.
+"""Cluster-wide invariants, checked after every step of a simulated run.
 
-The machines' own invariants can't see each other. These look at all of them at one instant, which
-no message can.
+A state machine's own invariants cover only its own state. These checks compare the directory, the
+nodes and the clients at a single instant, which no real process can do.
 """
 
 from __future__ import annotations
@@ -38,16 +37,13 @@ def broken(invariant: str, what: str) -> InvariantViolation:
     return InvariantViolation(invariant, what)
 
 
-# ---- one step of the directory
-
-
 def decisions_have_reasons(
     world: World, event: Any, before: DirectoryState, after: DirectoryState
 ) -> None:
-    """A loss is a loss, and nothing is evicted from under a hold.
+    """Check that a directory step reports only real losses and evicts no held group.
 
-    A pin on what a move has left keeps no group, also if the eviction is in the same batch as that
-    move.
+    A pin on the old copy of a moved group does not block eviction, even if the move and the
+    eviction are in the same batch.
     """
     batch = event.body.items if isinstance(event, Command) and isinstance(event.body, Batch) else ()
     moved = {item.group for item in batch if isinstance(item, Move) and item.allow_pinned}
@@ -64,8 +60,9 @@ def decisions_have_reasons(
 
 
 def _has_gone(world: World, after: DirectoryState, group: Group, copy: Copy) -> None:
-    """INV-1: if a copy leaves the record without having been freed, and its node lives, its bytes
-    are gone.
+    """Check that a copy dropped from its record without a free is really gone (INV-1).
+
+    This applies only while the copy's node is alive.
     """
     if (
         copy.absent
@@ -90,12 +87,14 @@ def _has_gone(world: World, after: DirectoryState, group: Group, copy: Copy) -> 
 def _is_going(
     before: DirectoryState, after: DirectoryState, now: Group, left: dict[CopyId, Copy], moved: bool
 ) -> None:
+    """Check that a lost group has no readable copy, and that an evicted group had no hold."""
     readable = [copy.id for copy in before.copies[now.id] if is_readable(copy)]
     if now.reason is Reason.LOST:
         if kept := [copy_id for copy_id in readable if copy_id in left]:
             raise broken("MOVE-1", f"reported lost while {kept[0]} was readable")
     elif now.reason in (Reason.EVICTED, Reason.DRAINED):
-        # An absent copy's pins keep it in the record, retiring; they don't keep the group.
+        # Pins on an absent copy keep that copy in the record as retiring, but do not block the
+        # group's eviction.
         pinned = [
             copy_id for copy_id in readable if copy_id in after.pinned and not left[copy_id].absent
         ]
@@ -113,13 +112,15 @@ def _is_going(
 
 
 def store_has_what_was_committed(world: World, found: DirectoryState) -> None:
-    """DUR-1: a term begins with what is known to be durable, or with a commit after which a process
-    has died or did not know.
+    """Check that a new term starts from committed state (DUR-1).
+
+    The loaded state must be the last one known to be durable, or that of a later commit whose
+    outcome the directory never learned.
     """
     if world.durable is None:
         return
     meta = world.durable.meta
-    # A look alone is not committed.
+    # An advance of the clock alone is not committed.
     world.durable.meta = evolve(meta, clock_ms=min(meta.clock_ms, found.meta.clock_ms))
     check_progress(world.durable, found)
     if not any(
@@ -133,7 +134,7 @@ def store_has_what_was_committed(world: World, found: DirectoryState) -> None:
 
 
 def nobody_knows_more(world: World, found: DirectoryState) -> None:
-    """DUR-1: nobody has been told anything that the store does not give back at a start."""
+    """Check that no client or node has seen a revision above the recovered one (DUR-1)."""
     for member in world.clients():
         newest = max(member.machine.state.revision, member.machine.state.session.id)
         if newest > found.meta.revision:
@@ -149,8 +150,10 @@ def nobody_knows_more(world: World, found: DirectoryState) -> None:
 def whole_copies_are_taken_in(
     world: World, before: DirectoryState, after: DirectoryState, ready: Ready
 ) -> None:
-    """COPY-2: a directory that has begun without records frees nothing whole of a group that it
-    does not have, before the copy's node has told all that it has; but for what was purged.
+    """Check that a directory that started without records does not free an only copy (COPY-2).
+
+    A verified copy of an unknown group must not be freed until its node has reported its whole
+    inventory, unless the group was purged.
     """
     for order in [send.message for send in ready.send if isinstance(send.message, Order)]:
         copy_id = (
@@ -181,7 +184,7 @@ def whole_copies_are_taken_in(
 
 
 def renewals_come_first(loop: DirectoryLoop, before: DirectoryState, after: DirectoryState) -> None:
-    """LEASE-1: whatever else has come, a lease does not end while its renewal waits to be read."""
+    """Check that no lease expires while its renewal is in the input queue (LEASE-1)."""
     lapsed = {
         name: was.incarnation
         for name, was in before.nodes.items()
@@ -199,12 +202,10 @@ def renewals_come_first(loop: DirectoryLoop, before: DirectoryState, after: Dire
             raise broken("LEASE-1", f"session {message.session} expired with a renewal queued")
 
 
-# ---- all machines at one instant
-
-
 def copies_are_there(world: World) -> None:
-    """COPY-2, USE-1: a registered node has, verified, each copy that the record lists there, unless
-    a fault has damaged it.
+    """Check that each registered node has its recorded copies, verified (COPY-2, USE-1).
+
+    Copies that an injected fault damaged are exempt.
     """
     if world.directory is None:
         return
@@ -223,7 +224,7 @@ def copies_are_there(world: World) -> None:
 
 
 def answers_are_kept(world: World) -> None:
-    """ONCE-1: an answer that its client has not acknowledged is still there to be repeated."""
+    """Check that the directory retains every response that is still unacknowledged (ONCE-1)."""
     if world.directory is not None:
         for member in world.clients():
             _answers_of(world.directory.state, member)
@@ -241,8 +242,10 @@ def _answers_of(state: DirectoryState, member: Member) -> None:
 
 
 def whole_state(world: World) -> None:
-    """All invariants of all machines, whatever the last step touched; what the store has; the bytes
-    behind verified copies.
+    """Check the whole cluster, regardless of what the last step changed.
+
+    This covers the directory's and the nodes' invariants, the metadata store's records and the data
+    of verified copies.
     """
     if world.directory is not None:
         check_all(world.directory.state, world.config)
@@ -261,7 +264,7 @@ def whole_state(world: World) -> None:
 
 
 def same_facts(found: DirectoryState, wanted: DirectoryState) -> None:
-    """DUR-1: what a restart would find is what was committed."""
+    """Check that the durable records in the metadata store equal the committed ones (DUR-1)."""
     for name in DURABLE:
         if getattr(found, name) != getattr(wanted, name):
             raise broken("DUR-1", f"{name} in the store differ from those that were committed")

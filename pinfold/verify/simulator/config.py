@@ -1,8 +1,6 @@
-"""What a seed stands for: chance that is the same everywhere, and the cluster that a run is made
-of.
+"""The simulator's random number generator, and the cluster configuration that a seed selects.
 
-Everything that waits in production waits here as well, but not for long: leases, deadlines and
-back-off are short.
+Every production timer also runs in a simulation, but leases, deadlines and backoff are short.
 """
 
 from __future__ import annotations
@@ -26,21 +24,23 @@ DIRECTORY = Peer("directory/0")
 CLUSTER = "sim"
 STORE = NodeName("s1")
 SHELLS = (Peer("client/b+"), Peer("client/b!"))
-"""Other processes with the session name of `client/b`: the first joins it, the second resumes it,
-which ends older openings.
+"""Sibling clients: other processes with the session name of `client/b`.
+
+The first joins the session. The second resumes it, which ends the older sessions of that name.
 """
 STRANGE = CopyId(0, 2**40, 0)
-"""A copy of another cluster, on a disk that is not ours."""
+"""The ID of a copy on a disk that belongs to another cluster."""
 T = TypeVar("T")
 
 
 class Chance:
-    """Splitmix: the same numbers everywhere, for ever."""
+    """A SplitMix64 random number generator, with the same output on every platform and version."""
 
     def __init__(self, seed: int) -> None:
         self._state = seed & 0xFFFFFFFFFFFFFFFF
 
     def below(self, limit: int) -> int:
+        """Return a random integer from 0 to `limit` - 1."""
         bits = splitmix64(self._state)
         self._state = (self._state + GAMMA) & 0xFFFFFFFFFFFFFFFF
         return (bits >> 11) % limit
@@ -51,39 +51,40 @@ class Chance:
 
 @frozen
 class Shape:
-    """What one run's cluster is made of. Times in ms."""
+    """The configuration of one simulated cluster. Times are in ms."""
 
     seed: int = 0
     shipped: bool = False
-    """All settings are the defaults that are shipped, but for the room, which is to run out.
-    Everything lasts longer then.
+    """Whether to use the default settings, except for small capacities that force eviction.
+
+    Timeouts and actions then last longer.
     """
     nodes: int = 2
     with_store: bool = True
     spill: bool = False
     hbm: int = 0
-    """Slots of a device in each node; every other group is put there first."""
+    """HBM slots per node; 0: no HBM tier. Every second group is put into HBM first."""
     dram: int = 8
     ssd: int = 8
     bite: int = 64
-    """How much a directory does in one Tick of what is due."""
+    """The most housekeeping items that the directory processes in one `Tick`."""
     window: int = 8
     batch: int = 8
-    """How many commands of a client share a number."""
+    """The most commands that a client batches under one sequence number."""
     commit_ms: int = 0
-    """A directory's steps are committed together, up to so long after the first of them."""
+    """The longest duration of a commit, which covers several directory steps together."""
     work_ms: int = 3
-    """Byte work takes up to so long."""
+    """The longest duration of a storage operation."""
     inventory_ms: int = 2_000
     groups: int = 6
-    """The most that the directory has."""
+    """The most groups that the directory accepts."""
     quota: int = 0
-    """The most slots that a tenant may have; 0: any."""
+    """The most slots that a tenant may use; 0: unlimited."""
     balance_mib_per_s: int = 32
     memory: bool = False
-    """The directory keeps its records in memory alone."""
+    """Whether the directory keeps its records only in memory."""
     drift: bool = False
-    """Clocks go up to a tenth faster or slower than each other."""
+    """Whether each process's clock runs up to 10% fast or slow."""
     wire: Faults = PERFECT
     through_codec: bool = False
     eviction: str = "lru"
@@ -96,7 +97,7 @@ class Shape:
         return [f"n{index + 1}" for index in range(self.nodes)]
 
     def ms(self, quick: int) -> int:
-        """How long something lasts that lasts `quick` ms in a cluster with short leases."""
+        """Scale a duration chosen for short leases to this cluster's timeouts."""
         return quick * PACE if self.shipped else quick
 
 
@@ -110,7 +111,7 @@ STORMS = (
 
 
 def shape_of(seed: int) -> Shape:
-    """The cluster that a seed stands for."""
+    """Return the cluster configuration that a seed selects."""
     chance = Chance(seed * 7919 + 1)
     return Shape(
         seed=seed,
@@ -135,7 +136,7 @@ def shape_of(seed: int) -> Shape:
 
 
 def directory_config(shape: Shape) -> DirectoryConfig:
-    """Everything that waits in production waits here as well, but not for long."""
+    """Build the directory's configuration, with short timeouts unless `shape.shipped` is set."""
     stores = (StoreSpec(STORE, 12),) if shape.with_store else ()
     if shape.shipped:
         return DirectoryConfig(stores)
@@ -207,8 +208,10 @@ def node_config(shape: Shape, name: str, address: str) -> NodeConfig:
 
 
 def client_config(shape: Shape, client: str, life: int) -> ClientConfig:
-    """`client/b` has a named session, which its next life resumes; a shell has the same name, and
-    joins or takes over.
+    """Build the configuration of one incarnation of a client.
+
+    `client/b` has a named session, which its next incarnation resumes. A sibling client uses the
+    same session name, and joins or takes over that session.
     """
     session = "b" if client.startswith("client/b") else ""
     config = ClientConfig(

@@ -1,4 +1,4 @@
-"""A user's own faults, loaded from a Python file (`pinfold simulate --faults FILE`)."""
+"""Custom faults, loaded from a Python file (`pinfold simulate --faults FILE`)."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class BadFaults(PinfoldError):
 
 @contextmanager
 def registered(path: Path | None) -> Iterator[dict[Action, int]]:
-    """Make the file's faults available as actions while the block runs, and yield their weights."""
+    """Register the file's faults as actions for the `with` block, and yield their weights."""
     faults = (
         {} if path is None else {_counted(fault): weight for fault, weight in _load(path).items()}
     )
@@ -63,6 +63,8 @@ def _load(path: Path) -> dict[Action, int]:
 
 
 def _counted(fault: Action) -> Action:
+    """Wrap a custom fault so that each call is counted under the fault's name."""
+
     @wraps(fault)
     def action(run: Run, *numbers: int) -> None:
         run.world.counts.note(fault.__name__)

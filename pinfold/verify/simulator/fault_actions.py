@@ -1,8 +1,8 @@
-"""What goes wrong in a simulated cluster: one function per fault, with small numbers as arguments
-(`actions.POOLS`).
+"""Faults of a simulated run: one function per fault, with arguments from `actions.POOLS`.
 
-Every fault ends by itself after a while (`LENGTHS`), and counts when it has happened. One that
-makes no sense in a state (to crash what is dead) does nothing.
+Every fault ends by itself after one of `FAULT_DURATIONS_MS`, and is counted once it has taken
+effect. A fault that does not apply in the current state, such as a crash of a dead process, does
+nothing.
 """
 
 from __future__ import annotations
@@ -41,46 +41,42 @@ LOST, REPEATED, LATE, CUT = (
 )
 
 JUMPS: Final = (-2_000, -200, 200, 1_200, 3_000, 8_000)
-"""By how much a clock is put back or forward, in ms."""
+"""Sizes of clock jumps in ms. A negative jump sets the clock back."""
 
 BURST: Final = 64
-"""More than a directory steps in one turn, in a cluster that does not run with the shipped
-defaults.
-"""
+"""Messages per burst. This exceeds the directory's batch size, except with default settings."""
 
 FOREIGN: Final = "elsewhere n1"
-"""What the disk of another cluster's node is marked with."""
+"""The ownership mark on a disk from another cluster's node."""
 
 SLOW_MS: Final = 600
-"""How long a slow commit and slow byte work may take."""
+"""The longest duration of a slow commit or a slow storage operation."""
 
 
 def _in_a_while(run: Run, length: int, what: Callable[[], object]) -> None:
-    """Faults end by themselves."""
+    """Schedule `callback` after the fault duration that `length` selects."""
     run.world.after(run.world.shape.ms(LENGTHS[length]), what)
 
 
-# ---- the wire
-
-
 def storm(run: Run, storm: int, length: int) -> None:
-    """The wire is worse (or better) for a while."""
+    """Change the network's rates of loss, duplication and reordering temporarily."""
     run.world.wire.set_all_faults(STORMS[storm])
     _in_a_while(run, length, lambda: run.world.wire.set_all_faults(run.world.shape.wire))
 
 
 def cut(run: Run, node: int, kind: int, peer: int, length: int) -> None:
-    """A node from the directory, from another node, from a client."""
+    """Partition a node from the directory, another node or a client."""
     _cut(run, *_ends(run, node, kind, peer), length)
 
 
 def cut_one_way(run: Run, node: int, kind: int, peer: int, flag: int, length: int) -> None:
-    """As `cut`, but one of the two still hears the other."""
+    """Partition a node from a peer like `cut`, but in one direction only."""
     one, other = _ends(run, node, kind, peer)
     _cut(run, *((one, other) if flag else (other, one)), length, one_way=True)
 
 
 def cut_client(run: Run, client: int, length: int) -> None:
+    """Partition a client from the directory."""
     _cut(run, CLIENTS[client], DIRECTORY, length)
 
 
@@ -96,24 +92,21 @@ def _cut(run: Run, one: str, other: str, length: int, one_way: bool = False) -> 
 
 
 def hold(run: Run, node: int, kind: int, peer: int, length: int) -> None:
-    """A link keeps everything that is said on it, both ways, and lets it go at once."""
+    """Buffer a link's messages in both directions, then deliver them all at once."""
     one, other = _ends(run, node, kind, peer)
     run.world.counts.note("links that kept everything for a while")
     run.world.wire.hold(one, other, run.world.now + run.world.shape.ms(LENGTHS[length]))
 
 
 def burst(run: Run, length: int) -> None:
-    """Strangers open more sessions than a few turns take, while commits are slow.
+    """Flood the directory with new sessions for several iterations, while commits are slow.
 
-    They never come back.
+    The sessions are never used or renewed.
     """
     slow_commits(run, length)
     run.world.counts.note("bursts")
     for _ in range(BURST):
         run.crowd.send(DIRECTORY, OpenSession(CROWD, run.token(), lease_ms=500))
-
-
-# ---- processes
 
 
 def crash_node(run: Run, node: int, length: int) -> None:
@@ -130,7 +123,7 @@ def _node_dies(run: Run, member: Member, length: int) -> None:
 
 
 def stop_node(run: Run, node: int) -> None:
-    """It is asked to end, writes down what is in memory alone, and is started again."""
+    """Stop a node gracefully: it flushes its memory-only copies to SSD, exits and is restarted."""
     member = process_of(run, node)
     if member is not None and not member.reason:
         run.world.counts.note("nodes asked to end")
@@ -138,7 +131,7 @@ def stop_node(run: Run, node: int) -> None:
 
 
 def power_cut(run: Run, length: int) -> None:
-    """Everybody dies at one instant."""
+    """Crash every process at the same instant."""
     run.world.counts.note("power cuts")
     crash_directory(run, length, 2)
     for member in run.world.nodes():
@@ -148,7 +141,7 @@ def power_cut(run: Run, length: int) -> None:
 
 
 def other_disk(run: Run, node: int, length: int) -> None:
-    """A node is started with the disk of some other cluster, until that is put right."""
+    """Restart a node with a disk from another cluster, and restore its own disk later."""
     world, names = run.world, run.world.shape.names
     member = world.members.get(f"node/{names[node % len(names)]}")
     if member is None:
@@ -172,7 +165,7 @@ def other_disk(run: Run, node: int, length: int) -> None:
 
 
 def twin(run: Run, kind: int, length: int) -> None:
-    """A second process calls itself n1."""
+    """Start a duplicate node: a second process with the name n1."""
     if kind == 0 and TWIN not in run.world.members:
         run.world.counts.note("second processes of one name")
         run.world.start_node("n1", TWIN)
@@ -182,7 +175,10 @@ def twin(run: Run, kind: int, length: int) -> None:
 
 
 def crash_directory(run: Run, length: int, which: int) -> None:
-    """Now and then the first commit after its return fails, so that it is down again at once."""
+    """Crash the directory and restart it later.
+
+    Sometimes the first commit after the restart fails, so that the directory stops again at once.
+    """
     if DIRECTORY not in run.world.members:
         return
     run.world.counts.note("directory crashes")
@@ -197,8 +193,9 @@ def crash_directory(run: Run, length: int, which: int) -> None:
 
 
 def depose(run: Run, length: int) -> None:
-    """A second directory starts on the store; the first does not know it, and is heard for a
-    while.
+    """Start a second directory on the same metadata store.
+
+    The superseded directory is unaware of this, and keeps exchanging messages for a while.
     """
     world = run.world
     if DIRECTORY not in world.members or world.deposed is not None or world.store.is_faulty:
@@ -209,8 +206,9 @@ def depose(run: Run, length: int) -> None:
 
 
 def metadata_lost(run: Run, kind: int, length: int) -> None:
-    """A backup is made; or the metadata are lost, and an operator restores them from it, or from
-    what nodes and stores have.
+    """Back up the metadata, or lose and restore it.
+
+    A restore uses either the backup or the contents of the nodes and shared stores.
     """
     world = run.world
     if (
@@ -230,9 +228,9 @@ def metadata_lost(run: Run, kind: int, length: int) -> None:
 
 
 def client_dies(run: Run, client: int, length: int) -> None:
-    """With all that it holds.
+    """Crash a client without releasing its holds, and restart it later.
 
-    Another life comes later; that of `client/b` resumes its session, and knows its holds.
+    The restarted `client/b` resumes its named session and recovers its holds.
     """
     name = CLIENTS[client]
     if name not in run.world.members:
@@ -250,9 +248,9 @@ def client_dies(run: Run, client: int, length: int) -> None:
 
 
 def shell(run: Run, flag: int, group: int, kind: int, length: int) -> None:
-    """Another process has the session name of `client/b`: it joins, or takes over.
+    """Start a sibling client, which joins or takes over the session of `client/b`.
 
-    It pins, and says good-bye or just ends.
+    The sibling pins a group and later exits, with or without closing its session.
     """
     name = SHELLS[flag]
     if name in run.world.members:
@@ -272,8 +270,9 @@ def shell(run: Run, flag: int, group: int, kind: int, length: int) -> None:
 
 
 def dies_speaking(run: Run, kind: int, node: int, which: int, length: int) -> None:
-    """The directory (after its commit), a node or a client dies between two of its outputs: some
-    have left, others never will.
+    """Crash a process between two outputs, so that only some of them are sent.
+
+    The process is the directory (after its commit), a node or a client.
     """
     if kind == 0:
         member = run.world.members.get(DIRECTORY)
@@ -301,7 +300,7 @@ def pause_node(run: Run, node: int, length: int) -> None:
 
 
 def pause_other(run: Run, kind: int, length: int) -> None:
-    """The directory (which loses no input by it) or a client."""
+    """Pause the directory or a client. The directory loses no input during the pause."""
     member = run.world.members.get((DIRECTORY, *CLIENTS, DIRECTORY)[kind])
     if member is not None:
         _pause(run, member, length)
@@ -314,7 +313,7 @@ def _pause(run: Run, member: Member, length: int) -> None:
 
 
 def clock_jumps(run: Run, node: int, which: int) -> None:
-    """Somebody's clock is put back or forward."""
+    """Set one process's clock back or forward."""
     members = list(run.world.members.values())
     if not members:
         return
@@ -326,11 +325,8 @@ def clock_jumps(run: Run, node: int, which: int) -> None:
     )
 
 
-# ---- the metadata store
-
-
 def commit_fault(run: Run, kind: int) -> None:
-    """Refused once (tried again), refused for good, or nobody can tell."""
+    """Make a commit fail once (it is retried), fail for good, or end with an unknown outcome."""
     faults = ((Fault.REFUSED,), (Fault.REFUSED,) * 3, (Fault.UNKNOWN_DONE,), (Fault.UNKNOWN_LOST,))[
         kind
     ]
@@ -339,7 +335,7 @@ def commit_fault(run: Run, kind: int) -> None:
 
 
 def store_is_full(run: Run, length: int) -> None:
-    """No commit happens until there is room again, soon; each that is tried ends a term."""
+    """Fill the metadata store briefly. Each commit attempted meanwhile fails and ends a term."""
     run.world.store.full = True
     _in_a_while(run, length % 5, lambda: setattr(run.world.store, "full", False))
 
@@ -349,11 +345,8 @@ def slow_commits(run: Run, length: int) -> None:
     _in_a_while(run, length, lambda: setattr(run.world, "commit_ms", run.world.shape.commit_ms))
 
 
-# ---- bytes
-
-
 def tier_fails(run: Run, node: int, tier: int, kind: int, which: int) -> None:
-    """The next operations of one kind fail; they have done nothing."""
+    """Make a tier's next operations of one kind fail without effect."""
     target = _tier(run, node, tier)
     if target is not None:
         operation = ("write", "verify", "load", "release")[kind]
@@ -365,8 +358,9 @@ def tier_fails(run: Run, node: int, tier: int, kind: int, which: int) -> None:
 
 
 def device_fails(run: Run, node: int, which: int) -> None:
-    """A device is lost with all that is on it, until its node is started anew; or its memory is
-    short for a while.
+    """Make a node's HBM device run out of memory briefly, or lose the device.
+
+    A lost device loses all its data, and stays unusable until the node restarts.
     """
     member = process_of(run, node)
     if member is None:
@@ -381,8 +375,9 @@ def device_fails(run: Run, node: int, which: int) -> None:
 
 
 def damage(run: Run, node: int, tier: int, which: int, flag: int) -> None:
-    """Bytes are corrupted, or the medium has lost them: mostly those that somebody is going to
-    read.
+    """Corrupt a copy's data if `flag` is set, or else delete it from its tier.
+
+    Authoritative copies are preferred, because they are likely to be read.
     """
     target = _tier(run, node, tier)
     copies = () if target is None or target.away else target.copies()
@@ -404,9 +399,9 @@ def damage(run: Run, node: int, tier: int, which: int, flag: int) -> None:
 
 
 def unmounted(run: Run, node: int, tier: int, length: int) -> None:
-    """The folder of a node's disk, or of the store, is an empty mount point for a while.
+    """Unmount a node's disk or the shared store temporarily, leaving an empty mount point.
 
-    Some nodes start meanwhile.
+    Sometimes the node also restarts in the meantime.
     """
     folder = _tier(run, node, max(tier, 1))
     if folder is None or not folder.mark:
@@ -419,7 +414,7 @@ def unmounted(run: Run, node: int, tier: int, length: int) -> None:
 
 
 def slow_work(run: Run, node: int, length: int) -> None:
-    """A node's byte work takes long."""
+    """Slow down a node's storage I/O temporarily."""
     member = process_of(run, node)
     if member is not None and member.work is not None:
         work = member.work
@@ -428,7 +423,7 @@ def slow_work(run: Run, node: int, length: int) -> None:
 
 
 def uncertain(run: Run, node: int, which: int) -> None:
-    """A late writer can't be ruled out; later it can."""
+    """Report that a delayed write could still reach a copy, or lift the resulting quarantine."""
     member = process_of(run, node)
     if member is None:
         return
@@ -478,7 +473,7 @@ FAULTS: Final[dict[Action, int]] = {
     unmounted: 1,
     metadata_lost: 2,
 }
-"""How often something goes wrong, where it goes wrong as often as usual."""
+"""The default relative frequency of each fault."""
 
 SHOWS: Final[dict[Action, tuple[str, ...]]] = {
     storm: (LOST, REPEATED, LATE),
@@ -532,6 +527,6 @@ SHOWS: Final[dict[Action, tuple[str, ...]]] = {
     ),
     hot_spot: ("hot spots replicated",),
 }
-"""What each fault counts as once it has happened (`faults.Counts`)."""
+"""The counters in `faulty_io.FaultCounts` that show that each fault has taken effect."""
 
 ACTIONS: Final[dict[str, Action]] = {action.__name__: action for action in (*CALLS, *SHOWS)}

@@ -1,8 +1,7 @@
-"""What may go wrong in one simulated process or medium, and how often it really did: clocks,
-deaths, stores, tiers.
+"""Simulated clocks, metadata stores and tiers, with fault injection and fault counters.
 
-Each part counts into a `Counts` when a fault has had its effect, not when it was planned: what
-nobody met has not happened.
+A fault is counted in `FaultCounts` when it takes effect, not when it is scheduled. A fault that no
+operation encounters is not counted.
 """
 
 from __future__ import annotations
@@ -35,24 +34,27 @@ from pinfold.core.ids import CopyId
 from pinfold.core.requests import Payload
 
 SLOW_MS = 100
-"""From here on work counts as slow."""
+"""The duration from which a commit or storage operation counts as slow."""
 
 
 @define
 class Counts:
-    """How often each fault has happened, by name."""
+    """The number of times that each fault has occurred, by name."""
 
     by_name: dict[str, int] = field(factory=dict)
 
     def note(self, name: str, times: int = 1) -> None:
+        """Add `times` to the counter `name`."""
         if times:
             self.by_name[name] = self.by_name.get(name, 0) + times
 
 
 @define
 class Clock:
-    """A process's own clock, in ms: `local` at virtual time `since`, then `rate` thousandths of a
-    local ms per virtual ms.
+    """A process's local clock, in ms.
+
+    The clock reads `local` at virtual time `since`, and advances by `rate` / 1000 local ms per
+    virtual ms.
     """
 
     local: int
@@ -60,15 +62,15 @@ class Clock:
     rate: int = 1_000
 
     def at(self, now: int) -> int:
-        """What it shows at virtual time `now`."""
+        """Return the clock's reading at virtual time `now`."""
         return self.local + (now - self.since) * self.rate // 1_000
 
     def when(self, local: int) -> int:
-        """The first virtual time at which it shows `local` or more."""
+        """Return the first virtual time at which the clock reads at least `local`."""
         return self.since - (-(local - self.local) * 1_000 // self.rate)
 
     def set(self, now: int, *, jump: int = 0, rate: int = 0) -> None:
-        """From `now` on: `jump` ms later (or earlier), going at `rate` (0: as before)."""
+        """At virtual time `now`, shift the clock by `jump` ms and set its `rate` (0: unchanged)."""
         self.local, self.since, self.rate = self.at(now) + jump, now, rate or self.rate
 
 
@@ -80,10 +82,10 @@ _MET = {
 
 
 class SimStore(MemoryStore):
-    """A memory store that counts the faults it has met, and takes its time.
+    """An in-memory metadata store that counts the faults it encounters and simulates latency.
 
-    `commits` is told of each commit that may have happened, and returns how long it takes; `waits`
-    lets this time pass for whoever has asked.
+    `on_commit` is called for each commit that may have been applied, and returns its duration in
+    ms. `block_caller` makes the committing process wait for that long.
     """
 
     counts: Counts
@@ -91,8 +93,9 @@ class SimStore(MemoryStore):
     waits: Callable[[int], None]
     predecessor: MemoryStore | None = None
     leased_term = 0
-    """A fault: reported instead of the stored term, as by a deposed leader that still trusts its
-    election lease.
+    """A stale term to report instead of the stored one; 0: none.
+
+    This simulates a superseded leader that still trusts its election lease.
     """
 
     @property
@@ -114,7 +117,10 @@ class SimStore(MemoryStore):
         return outcome
 
     def successor(self) -> Self:
-        """A rival handle, during whose first load this one tries to commit."""
+        """Return a successor's handle to the store.
+
+        During the successor's first load, this handle attempts a commit, which must be fenced.
+        """
         rival = self.rival()
         rival.predecessor = self
         return rival
@@ -135,17 +141,17 @@ class SimStore(MemoryStore):
 
     @property
     def is_faulty(self) -> bool:
-        """The next commit won't go well."""
+        """Whether the next commit will encounter a fault."""
         return self.full or bool(self._faults)
 
     def repair(self) -> None:
-        """No fault is left, met or not."""
+        """Clear all injected faults, including those that have not occurred yet."""
         self._faults.clear()
         self.full = False
 
 
 class Later(Future[Outcome]):
-    """Work beside a process: done at some time, at the latest when somebody waits for it."""
+    """A simulated background task, which runs when scheduled or when its result is awaited."""
 
     def __init__(self, work: Callable[[], Outcome]) -> None:
         super().__init__()
@@ -164,13 +170,13 @@ class Later(Future[Outcome]):
 
 
 class SimCeiling(CeilingStore):
-    """The store of a directory without a disk.
+    """The simulated store of a directory with in-memory metadata.
 
-    `commits` as for `SimStore`, but nobody waits for them.
+    `on_commit` is called as in `SimStore`, but the directory does not wait for a commit.
     """
 
     AHEAD = 60
-    """So few numbers that a run comes to many ceilings."""
+    """The ceiling's margin in revisions, small enough that a run raises the ceiling often."""
 
     def __init__(
         self, inner: SimStore, commits: Callable[[], int], beside: Callable[[Later], None]
@@ -189,7 +195,8 @@ class SimCeiling(CeilingStore):
         self._commits = commits
 
     def commit(self, writes: Sequence[Write]) -> Outcome:
-        self._begun = self._meta.revision  # else ceilings are seldom in a term that lasts
+        # Keep the margin from growing, or a long term would rarely raise its ceiling.
+        self._begun = self._meta.revision
         outcome = super().commit(writes)
         if outcome is Outcome.DONE:
             self._commits()
@@ -197,9 +204,9 @@ class SimCeiling(CeilingStore):
 
 
 class SimTier(MemoryTier):
-    """A tier that counts the faults it has met.
+    """An in-memory tier that counts the faults it encounters and exposes its bytes to checks.
 
-    Its bytes can be looked at. A durable one is in a folder that has a mark.
+    A durable tier simulates a folder with an ownership mark.
     """
 
     def __init__(
@@ -212,14 +219,12 @@ class SimTier(MemoryTier):
         self.mark = ""
         self.away = False
         self.tell_lost: Callable[[], object] | None = None
-        """Set: it is a device that is lost, and who finds that out tells its process, which then
-        ends.
-        """
+        """If set, the device is lost, and any use calls this function to stop the process."""
         self._opened = True
         self._fence = 0
 
     def crash(self) -> None:
-        """The next process opens what is there now: perhaps the empty mount point."""
+        """Simulate a restart, which opens the empty mount point if the folder is unmounted."""
         super().crash()
         self._opened = not self.away
 
@@ -256,12 +261,10 @@ class SimTier(MemoryTier):
             self._counts.note("rotten bytes found")
             raise
         except TierIo:
-            if self._unread:  # a node may give up what it can't read for long
+            if self._unread:  # a node may drop a copy that stays unreadable
                 self._damaged[instance.copy] = None
             self._unread = True
             raise
-
-    # ---- a folder, which may be away or another's
 
     def claim(self, mark: str, *, marked: bool, used: bool) -> None:
         found = self.mark
@@ -274,7 +277,7 @@ class SimTier(MemoryTier):
         self.mark = mark
 
     def scan(self, *, verify_bytes: bool = True) -> ScanReport:
-        """A folder that is away looks like an empty one."""
+        """List the tier's copies. An unmounted folder appears empty."""
         return ScanReport() if self.away else super().scan()
 
     def find(self, copy: CopyId, *, verify_bytes: bool = True) -> Found:
@@ -284,11 +287,11 @@ class SimTier(MemoryTier):
         raise TierLost(f"{copy} is not here")
 
     def fence(self, shard: int, term: int) -> None:
-        """See `FencedStore`."""
+        """Fence off deletions from terms before `term` (see `FencedStore`)."""
         self._fence = max(self._fence, term)
 
     def release_in(self, term: int, instance: Instance) -> None:
-        """See `FencedStore`."""
+        """Release an instance, unless `term` is fenced off (see `FencedStore`)."""
         if term < self._fence and any(
             found.copy == instance.copy for found in super().scan().found
         ):
@@ -297,14 +300,14 @@ class SimTier(MemoryTier):
             self.release(instance)
 
     def bytes_of(self, copy: Any) -> dict[Any, bytes]:
-        """What is kept of a copy, by block."""
+        """Return the stored data of a copy, by block."""
         return {key: kept for key, kept in self._bytes.items() if key[0] == copy}
 
     def byte_at(self, key: Any) -> bytes | None:
         return self._bytes.get(key)
 
     def repair(self) -> None:
-        """No fault on command is left."""
+        """Clear all injected faults. A lost device stops its process, so that the node restarts."""
         self._faults.clear()
         self.capacity_bytes = None
         self.away = False

@@ -1,8 +1,7 @@
-"""What callers of a cluster may rely on, as a dictionary: which bytes each group may have, which
-holds are whose.
+"""The reference model of a simulated run: each group's valid contents and each client's holds.
 
-A `Run` is one cluster with its callers. Every answer of a client machine is compared with the
-dictionary the moment it comes; `end.py` ends a run and says what must be true then.
+A `Run` is one cluster with its callers. Every client response is checked against the model on
+arrival. `quiescence.py` ends a run and makes the final checks.
 """
 
 from __future__ import annotations
@@ -61,18 +60,18 @@ BLOCK = 16
 GROUPS = 6
 CLIENTS = ("client/a", "client/b")
 ENGINE = Peer("client/engine")
-"""Touches bytes itself, under guards."""
+"""A simulated engine, which accesses node memory directly under guards."""
 CROWD = Peer("client/crowd")
-"""Strangers who ask much at once."""
+"""The sender of request bursts, which ignores all responses."""
 WHOLE = GetGroup | PutGroup | ReadRoute
 SENSELESS = frozenset(
     {"BadRequest", "Early", "Fenced", "Incomplete", "SequenceConflict", "StaleReport", "WindowFull"}
 )
-"""Refusals of single messages, of which the caller of a whole operation knows nothing."""
+"""Message-level refusals, which must never reach the caller of a get, put or read."""
 
 
 def spec_of(number: int) -> c.Spec:
-    """Groups of one to three blocks; each third begins a chain of prefixes."""
+    """Build the spec of a group of one to three blocks. Every third group starts a new chain."""
     key = Key("t", "m", "1", Layout(), f"g{number}", 1 + number % 3, root=f"g{number - number % 3}")
     parent = spec_of(number - 1).group if number % 3 else None
     blocks = tuple(f"g{number}.{block}" for block in range(key.blocks))
@@ -92,8 +91,9 @@ NUMBER_OF = {spec.group: number for number, spec in enumerate(SPECS)}
 
 
 def content(number: int, version: int) -> tuple[bytes, ...]:
-    """What put `version` writes: no two puts of a group write the same, so that a read shows what
-    it saw.
+    """Return the blocks that put number `version` writes.
+
+    Each put of a group writes different data, so the result of a read identifies its put.
     """
     return tuple(
         f"{number}/{version}/{block}".encode().ljust(BLOCK, b".")
@@ -111,9 +111,10 @@ def manifest(number: int, version: int) -> bytes:
 
 @frozen
 class Asked:
-    """A call without an answer.
+    """A client call that has no response yet.
 
-    `seals`: how often its group had been sealed when it was asked; `seen`: (term, revision).
+    `oldest_seal` is the index of the group's oldest sealed content that the call may read. `seen`
+    is the newest (term, revision) that the client had seen when the call began.
     """
 
     client: str
@@ -127,9 +128,9 @@ class Asked:
 
 @define
 class Kept:
-    """A hold that a caller was given and has to give back.
+    """A hold that a caller was granted and must release.
 
-    `route` is where a PIN's bytes are, None for a REF.
+    `route` locates the pinned copy, and is None for a ref.
     """
 
     hold: HoldId
@@ -143,7 +144,7 @@ class Kept:
 
 @frozen
 class Guarded:
-    """A guard that the engine has, and the bytes that it must see until it lets go."""
+    """A guard that the engine holds, and the data that must not change until its release."""
 
     address: str
     boot: str
@@ -152,7 +153,7 @@ class Guarded:
 
 
 class Run:
-    """One cluster, its callers, and what they were told."""
+    """One simulated cluster, its callers, and the model that checks their responses."""
 
     def __init__(self, shape: Shape, trace_tail: int | None = 400) -> None:
         self.calls = self.versions = self.tokens = 0
@@ -163,38 +164,43 @@ class Run:
         self.released: dict[HoldId, None] = {}
         self.moves: dict[str, dict[GroupId, CopyId]] = {client: {} for client in self.kept}
         self.first: dict[GroupId, CopyId] = {}
-        """The copy that the first put has told: soon there are others in its place."""
+        """The copy from each group's first put, which other copies soon replace."""
         self.purges: dict[str, int] = {}
-        """By name: the revision at which the last one was accepted."""
+        """The revision at which the latest purge of each name was accepted."""
         self.known: dict[tuple[str, int, GroupId], int] = {}
-        """The newest seal of a group that a client has put or read, by its name and life."""
+        """The index of the newest seal put or read, by client, incarnation and group."""
         self.seen: dict[str, tuple[int, int]] = dict.fromkeys(self.kept, (0, 0))
         self.sealed: dict[GroupId, list[bytes]] = {spec.group: [] for spec in SPECS}
-        """Manifests in the order in which they became readable."""
+        """Each group's manifests, in the order in which they became readable."""
         self.sealed_as: dict[tuple[GroupId, int], CopyId] = {}
-        """The owner's copy at each of these seals."""
+        """The authoritative copy at each seal, by group and seal index."""
         self.version_of: dict[bytes, int] = {}
         self.gone: dict[GroupId, int] = dict.fromkeys(self.sealed, 0)
-        """Seals that an accepted eviction has ended: a call that is made later may not read
-        them.
+        """The number of each group's seals that an accepted eviction has made obsolete.
+
+        A call that starts later must not read their content.
         """
         self.before: dict[GroupId, int] = {}
-        """Seals of before the metadata were lost: any of them may be what is there now."""
+        """Each group's seal count when the metadata was lost.
+
+        After the restore, any of those seals may be the current one.
+        """
         self.owners: dict[tuple[GroupId, int], Any] = {}
         self.coming: deque[tuple[int, tuple[GroupId, int, bytes, int, Any]]] = deque()
-        """What the directory has decided and not yet committed, by revision: group, creation,
-        manifest, epoch, owner.
+        """The directory's uncommitted decisions, in revision order.
+
+        Each is (revision, (group, creation revision, manifest, epoch, owner)).
         """
         self.creations: dict[GroupId, tuple[int, bytes]] = {}
         self.guards: dict[tuple[str, str, int], Guarded] = {}
         self.let: dict[tuple[str, str, int], None] = {}
-        """Guards that the engine has let go: a late second answer does not give them back."""
+        """Guards that the engine has released. A delayed duplicate grant must not revive them."""
         self.directory: Any = None
         self.revision = -1
         self.faults: dict[str, int] = {}
-        """What had gone wrong, and how often, when faults stopped."""
+        """How often each fault had occurred when fault injection stopped."""
         self.verdict: Verdict | None = None
-        """Of the history, once it has been judged."""
+        """The history checker's verdict, or None until the history is checked."""
         self.world = World(shape, self.on_reply, Trace((spec.group for spec in SPECS), trace_tail))
         self.world.anew = self.goes_back
         self.world.on_durable = self._take_in
@@ -203,20 +209,18 @@ class Run:
         self.world.on_message[CROWD] = lambda _: None
         self.crowd = self.world.wire.port(CROWD)
         self.shells: list[SessionId] = []
-        """Sessions of shells that have ended: what they leave belongs to the name."""
+        """Sessions of sibling clients that have exited. Their holds pass to the session name."""
         self.world.checks += [self.follow, self.guarded_bytes_stay]
 
     def start(self) -> None:
-        """Everybody comes to life; most nodes have joined when the first caller comes."""
+        """Start all processes. Most nodes have registered by the time the clients start."""
         self.world.start()
         self.world.advance(50)
         for client in CLIENTS:
             self.world.start_client(client)
 
-    # ---- asking
-
     def ask(self, client: str, op: Any, timeout_ms: int) -> int:
-        """Give a client machine a call."""
+        """Submit a call to a client, and return the call's number."""
         self.calls += 1
         group: Any = getattr(op, "group", None) or getattr(getattr(op, "spec", None), "group", None)
         seals = len(self.sealed.get(group, ()))
@@ -226,7 +230,7 @@ class Run:
             and not needs_pin(op)
             and group in self.world.members[client].machine.state.routes
         ):
-            floor = 0  # by a known route: it may show what was sealed before
+            floor = 0  # a read through a cached route may return older content
         life = self.world.boots[client]
         self._looks_nearby(client, life)
         self.asked[self.calls] = Asked(
@@ -237,8 +241,9 @@ class Run:
         return number
 
     def _looks_nearby(self, client: str, life: int) -> None:
-        """In the memory of a node on its own machine it may read without asking: never what is
-        older than what it knows.
+        """Check that a shared-memory read could not return older content than the client has seen.
+
+        A client may read the memory of a node on its own host without asking the directory.
         """
         state = self.world.members[client].machine.state
         for copy_id, copy in [
@@ -252,11 +257,13 @@ class Run:
             ):
                 continue
             if copy.writer and copy_id.revision > self.creations.get(group, (0,))[0]:
-                # Its seal is not durable yet: bytes that were there before are no older for that.
+                # This copy's seal is not durable yet, so a match with an earlier seal does not make
+                # the copy stale.
                 continue
             known = self.known.get((client, life, group), 0)
             if self.before and copy_id > self.sealed_as.get((group, known), copy_id):
-                # A rebuild adopted older content first: this copy is the newer one (rule 10).
+                # A rebuild adopted older content first, so this copy is the newer one (see
+                # "Directory restart and restore" in protocol.md).
                 continue
             if 0 <= self._last_seal(group, copy.manifest) < known:
                 raise broken(
@@ -266,19 +273,18 @@ class Run:
                 )
 
     def _last_seal(self, group: GroupId, sealed: bytes) -> int:
-        """Which of the group's seals, -1 for none."""
+        """Return the index of the group's latest seal with this manifest; -1: none."""
         return max(
             (index for index, each in enumerate(self.sealed[group]) if each == sealed), default=-1
         )
 
     def _knows(self, asked: Asked, group: GroupId, sealed: bytes) -> None:
+        """Record that the calling client has seen the content with this manifest."""
         key = asked.client, asked.life, group
         self.known[key] = max(self.known.get(key, 0), self._last_seal(group, sealed))
 
     def cancel(self, number: int) -> None:
-        """Nobody waits for this call any more: what it brings all the same, the client gives
-        back.
-        """
+        """Cancel a call. The client itself releases any hold that the call still obtains."""
         if number in self.futures and self.futures[number].cancel():
             del self.futures[number], self.asked[number]
 
@@ -304,21 +310,23 @@ class Run:
             self.futures[call].add_done_callback(lambda _: give_back(data))
 
     def goes_back(self) -> None:
-        """The metadata were restored: sessions and holds have ended, and what had been evicted or
-        replaced may be back.
+        """Update the model after a metadata restore.
+
+        All sessions and holds have ended, and evicted or replaced content may reappear.
         """
         self.before = {group: len(seals) for group, seals in self.sealed.items()}
         self.gone = dict.fromkeys(self.sealed, 0)
         self.known.clear()
         if not self.world.shape.memory:
-            self.purges.clear()  # a backup is older; a directory without records remembers
+            # A backup may predate the purges, whereas an in-memory directory remembers them.
+            self.purges.clear()
         self.creations.clear()
         self.asked = {number: evolve(asked, seals=0) for number, asked in self.asked.items()}
         for kept in [kept for holds in self.kept.values() for kept in holds.values()]:
             kept.releasing = True
 
     def shell_ends(self, name: str) -> None:
-        """It is gone without a word, and what it was asked for has no answer."""
+        """Kill a sibling client without closing its session, and forget its pending calls."""
         if name not in self.world.members:
             return
         self.shells.append(SessionId(self.world.members[name].machine.state.session.id))
@@ -327,14 +335,12 @@ class Run:
         self.kept[name].clear()
 
     def request(self) -> str:
-        """A request id that a few calls in a row share."""
+        """Return a request ID that a few consecutive calls share."""
         return f"q{self.calls // 3}"
 
     def token(self) -> str:
         self.tokens += 1
         return f"engine.{self.tokens}"
-
-    # ---- answers
 
     def on_reply(self, client: str, number: int, outcome: Any) -> None:
         self.follow()
@@ -392,13 +398,14 @@ class Run:
                 self.kept[asked.client].pop(body.hold, None)
 
     def _may_be_over(self, asked: Asked, kept: Kept) -> bool:
-        """Whether the session has ended, or the hold was lost, or another call gave it back."""
+        """Return whether the hold may have ended: by session end, by loss or by another release."""
         if kept.releasing or asked.life != self.world.boots[asked.client]:
             return True
         member = self.world.members[asked.client]
         return kept.hold not in member.machine.state.holds
 
     def _item(self, client: str, body: Any, answer: Any) -> None:
+        """Check one command's response, and record the holds, moves, evictions or purges in it."""
         kept = self.kept[client]
         if isinstance(answer, a.Pinned) and getattr(body, "copy", NO_COPY) not in (
             NO_COPY,
@@ -455,9 +462,7 @@ class Run:
             self.ask(client, Ask(wait), self.world.shape.ms(10_000))
 
     def _purged(self, since: int) -> None:
-        """Nothing that was there when the purge began is left anywhere, also where nobody hears of
-        it now.
-        """
+        """Check that no copy from before a completed purge remains, even on an unreachable node."""
         self.world.counts.note("purges to the last byte")
         places = {
             f"the memory of {member.address}": member.tiers[Tier.DRAM]
@@ -469,8 +474,9 @@ class Run:
                 raise broken("LIN-1", f"a purge is reported complete, but {place} has {old}")
 
     def _evicted(self, answer: a.EvictAccepted) -> None:
-        """What was sealed before the eviction is not readable by asking any more. (A replayed
-        answer may be old.)
+        """Record that later lookups must not return content sealed before this eviction.
+
+        A replayed response may predate the group's re-creation, and is then ignored.
         """
         directory = self.world.directory
         state = None if directory is None else directory.state
@@ -484,9 +490,7 @@ class Run:
         self.kept[client][kept.hold] = kept
 
     def _got(self, asked: Asked, got: GotGroup) -> None:
-        """A read shows exactly what one put has sealed, and nothing that was over before it was
-        asked for.
-        """
+        """Check that a read returns one put's exact data, current when the read began."""
         number = NUMBER_OF[got.group]
         version = self.version_of.get(got.route.manifest)
         wanted = (
@@ -535,10 +539,8 @@ class Run:
                 asked.client, Kept(done.hold, HoldKind.PIN, done.group, op.request, done.copy)
             )
 
-    # ---- the engine
-
     def on_guard(self, message: Any) -> None:
-        """From now on these bytes must not change, whatever the directory says."""
+        """Record the data under a new guard. No directory order may change that data."""
         if not isinstance(message, r.Guarded):
             return
         for member in self.world.nodes():
@@ -564,24 +566,21 @@ class Run:
         self.engine.send(guarded.address, r.Let(ENGINE, self.token(), guarded.number.guard))
 
     def engine_exits(self) -> None:
-        """The kernel's word at every node."""
+        """Notify every node that the engine's process has exited, as the kernel would."""
         self.guards.clear()
         for member in self.world.nodes():
             member.loop.step(ProcessExited("process:engine"))
 
-    # ---- checks after every step
-
     def follow(self) -> None:
-        """What has been decided, and, once it is durable, who sealed what and who owns which epoch
-        (OWN-1).
-        """
+        """Queue the directory's decisions, and check their owners once durable (OWN-1)."""
         directory = self.world.directory
         if directory is not self.directory:
             self.directory, self.revision = directory, -1
             self.coming.clear()
         if directory is not None and directory.state.meta.revision != self.revision:
             self.revision = directory.state.meta.revision
-            # What was evicted since may come back from a node that had not told all.
+            # After a restore, an evicted group may reappear from a node whose inventory was
+            # incomplete.
             if self.before:
                 self.creations = {
                     of: made for of, made in self.creations.items() if of in directory.state.groups
@@ -597,7 +596,10 @@ class Run:
             self._take_in()
 
     def _take_in(self) -> None:
-        """What is durable now. At once: its directory may die over its next word."""
+        """Record the queued decisions that have become durable.
+
+        This must not be deferred, because the directory may crash on its next output.
+        """
         durable = self.world.durable
         while durable is not None and self.coming and self.coming[0][0] <= durable.meta.revision:
             self._is_durable(*self.coming.popleft()[1])
@@ -605,7 +607,7 @@ class Run:
     def _is_durable(
         self, group: GroupId, created: int, sealed: bytes, epoch: int, owner: Any
     ) -> None:
-        # After a restore an older one may come back.
+        # After a restore, an older creation of the group may reappear.
         if sealed and self.creations.get(group) != (created, sealed):
             self.creations[group] = created, sealed
             if owner is not None:
@@ -618,7 +620,7 @@ class Run:
             )
 
     def guarded_bytes_stay(self) -> None:
-        """USE-1: under a guard nothing is freed, reused or overwritten."""
+        """Check that no guarded data is freed, reused or overwritten (USE-1)."""
         for key, guarded in list(self.guards.items()):
             member = self.world.members.get(guarded.address)
             if member is None or member.machine.boot != guarded.boot:

@@ -1,4 +1,4 @@
-"""Every step of every machine in a simulated cluster, and all that must be true after it."""
+"""Tracing and invariant checks for every state machine step in a simulated cluster."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 
 class Watched:
-    """A machine as its driver sees it: the world looks at each of its steps."""
+    """A state machine wrapper that traces each step and checks the invariants after it."""
 
     def __init__(self, world: World, member: Member, machine: Any) -> None:
         self._world = world

@@ -1,9 +1,8 @@
-"""One process of a simulated cluster: a loop as production runs it, and all that it touches: its
-time, its wire, its byte work.
+"""One simulated process: a production event loop with a simulated clock, transport and storage.
 
-A turn takes no time but what the loop waits for: a commit, or a pause of its own. What comes
-meanwhile waits, and what the turn has said leaves when it is over. So a process that dies in the
-middle has said nothing, and one whose fuse burns down dies between two of its words.
+A loop iteration takes no virtual time unless the loop waits for a commit or sleeps. Input is queued
+meanwhile, and outputs are sent when the iteration ends. A process that crashes during an iteration
+therefore sends nothing. `outputs_until_crash` simulates a crash between two outputs.
 """
 
 from __future__ import annotations
@@ -24,10 +23,10 @@ from pinfold.verify.simulator.faulty_io import SLOW_MS, Clock, Counts, SimTier
 
 
 class Member:
-    """See the module.
+    """A simulated process, which serves as the host and the transport of its event loop.
 
-    It is its loop's host and wire; `loop` is set by whoever makes it. `died` is what to do when the
-    fuse has burned down: `fuse` more words leave, and the process dies before the next.
+    The creator must set `loop`. If `outputs_until_crash` is not None, the process sends that many
+    more outputs and then calls `on_crash` instead of sending the next.
     """
 
     loop: Any
@@ -43,11 +42,11 @@ class Member:
         self.paused_at = 0
         self.busy_until = 0
         self.code: int | None = None
-        """With which it ends once its last words have left."""
+        """The exit code, which takes effect after the last outputs are sent; None: running."""
         self.fuse: int | None = None
         self.died: Callable[[], object] = int
         self.meanwhile: list[Callable[[], None]] = []
-        """What callers do in other threads while the loop reads what has come."""
+        """Callbacks that simulate caller threads, run while the loop reads its input."""
         self.reason = ""
         self.asked = False
         self.fds: tuple[int, ...] = ()
@@ -61,11 +60,9 @@ class Member:
     def machine(self) -> Any:
         return self.loop.machine
 
-    # ---- turns
-
     @property
     def due(self) -> int | None:
-        """Virtual time of the next turn that it needs; None: not before something comes."""
+        """The virtual time of the next iteration, or None if the process is paused or idle."""
         if self.paused:
             return None
         if self.has_words or self.busy_until > self._now():
@@ -82,13 +79,13 @@ class Member:
         return bool(self._words) or self.code is not None
 
     def end(self) -> None:
-        """Ask it to end, as SIGTERM does."""
+        """Ask the process to stop gracefully, as SIGTERM does."""
         self.reason, self.asked = "SIGTERM", True
 
     def turn(self, what: Callable[[], int | None]) -> None:
-        """One turn of the loop, with all that has come, or its beginning.
+        """Run one loop iteration, or the loop's startup, and account for its duration.
 
-        Raises what ends the process.
+        An exception that ends the process propagates.
         """
         self.asked = False
         try:
@@ -97,7 +94,7 @@ class Member:
             self.busy_until, self._spent = self._now() + self._spent, 0
 
     def speak(self) -> bool:
-        """Let out what the last turn has said. False if the process has died over it."""
+        """Send the last iteration's outputs. Return False if the process crashed partway."""
         words, self._words = self._words, []
         for word in words:
             if self.fuse is not None:
@@ -111,8 +108,6 @@ class Member:
     def says(self, word: Callable[..., None], *arguments: Any) -> None:
         self._words.append(partial(word, *arguments))
 
-    # ---- its host
-
     def clock_us(self) -> int:
         return 1_000 * self.now_ms()
 
@@ -125,10 +120,9 @@ class Member:
     def look(self, ready: tuple[int, ...]) -> None:
         pass
 
-    # ---- its wire
-
     def send(self, target: str, message: Any) -> None:
-        for block in getattr(message, "data", ()):  # a wire copies them now
+        # A real transport copies the buffers at this point.
+        for block in getattr(message, "data", ()):
             if isinstance(block, Lent) and block.returned:
                 raise InvariantViolation(
                     "LENT-1", f"{type(message).__name__} reads a buffer after its call returned"
@@ -158,20 +152,21 @@ class Member:
 
 
 class Lent(bytes):
-    """A buffer of a caller's. It is his again when the call has ended."""
+    """A buffer that a caller lends to the client until the call ends."""
 
     returned = False
 
 
 def give_back(data: tuple[Lent, ...]) -> None:
-    """Their caller may do with them what he likes."""
+    """Mark buffers as returned to the caller, who may then reuse them."""
     for block in data:
         block.returned = True
 
 
 class SlowByteWork:
-    """Byte work of one process: done some time after it was asked for; work about one copy in the
-    order of its asking.
+    """A simulated executor that completes storage operations after random delays.
+
+    Operations on the same copy complete in submission order.
     """
 
     def __init__(
@@ -228,7 +223,7 @@ class SlowByteWork:
         return min((entry[0] for entry in self._waiting), default=None)
 
     def die(self) -> None:
-        """The process is killed: some of what was asked for has happened all the same."""
+        """Simulate a crash. A random subset of the pending operations still takes effect."""
         for _, _, work in sorted(self._waiting, key=lambda entry: entry[:2]):
             if self._chance.below(2):
                 self._set.run(work)

@@ -1,6 +1,8 @@
-"""How a run ends (LIVE-1): faults stop, every process runs or is gone, and callers give back what
-they have. Then, within bounded virtual time, nothing is left over anywhere, and every copy that
-must be readable can be read.
+"""The final phase of a simulated run, which checks that the cluster reaches quiescence (LIVE-1).
+
+Faults stop, every process is either running or gone, and callers release their holds. Within
+bounded virtual time, nothing may be left over, and every copy that should be readable must be
+readable.
 """
 
 from __future__ import annotations
@@ -21,23 +23,23 @@ from pinfold.verify.simulator.config import SHELLS, STORE
 from pinfold.verify.simulator.model import CLIENTS, Kept, Run
 
 SETTLE_MS = 15_000
-"""Leases, absence, deadlines, back-off: all of it is over by then."""
+"""The time within which all leases, absence limits, deadlines and backoff must have expired."""
 
 OPERATOR = "client/a"
 
 
 def finish(run: Run) -> None:
-    """Heal, wait, compare; release, wait, compare; close, wait, compare."""
+    """Stop all faults, release all holds and close all sessions, with checks after each stage."""
     ms = run.world.shape.ms
     run.world.heal()
     for shell in SHELLS:
         run.shell_ends(shell)
-    # What was on its way arrives; words of the dead may still fence somebody.
+    # Let messages in flight arrive: one from a crashed process may still fence a live one.
     run.world.advance(ms(1_000))
     for client in CLIENTS:
         if client not in run.world.members:
             run.world.start_client(client)
-        # Whoever resumes a name by this is told what it holds.
+        # This command makes a restarted client resume its named session and learn its holds.
         run.ask(client, Do(c.ReleaseRequest("")), ms(5_000))
     for name in run.world.shape.names:
         run.ask(OPERATOR, Do(c.Drain(NodeName(name), False)), ms(5_000))
@@ -54,9 +56,9 @@ def finish(run: Run) -> None:
 
 
 def _until(run: Run, what: str, ready: Any) -> None:
-    """Let time pass until `ready` lists nothing.
+    """Advance time until `find_blockers` returns an empty list.
 
-    What it still lists when time is up goes into the error (LIVE-1).
+    Raises a LIVE-1 violation with the remaining blockers after `SETTLE_MS`.
     """
     end = run.world.now + run.world.shape.ms(SETTLE_MS)
     while wrong := ready(run):
@@ -70,12 +72,10 @@ def _state(run: Run) -> DirectoryState:
     return run.world.directory.state
 
 
-# ---- what must become true
-
-
 def _calm(run: Run) -> list[str]:
-    """No call, no command or message in the background, no copy job; every node is registered and
-    has told what it has.
+    """List unfinished calls, commands, copy jobs and moves, and nodes that are not ready.
+
+    A node is ready once it has registered and reported its inventory.
     """
     wrong = [f"call {number} {asked.op}" for number, asked in run.asked.items()]
     for member in run.world.clients():
@@ -136,7 +136,7 @@ def _at_rest(run: Run) -> list[str]:
 
 
 def _space_adds_up(directory: DirectoryState, node: Any) -> list[str]:
-    """CAP-1: at rest both sides count the same."""
+    """Compare a quiescent node's slot usage with the directory's count (CAP-1)."""
     used = sum(slots.used for slots in node.state.slots.values())
     quarantined = sum(slots.quarantined for slots in node.state.slots.values())
     name = node.config.name
@@ -153,22 +153,19 @@ def _space_adds_up(directory: DirectoryState, node: Any) -> list[str]:
     return []
 
 
-# ---- holds
-
-
 def _owner(member: Any) -> Owner:
     return member.machine.config.session_name or SessionId(member.machine.state.session.id)
 
 
 def holds_agree(run: Run) -> None:
-    """HOLD-1, HOLD-2: callers, client machines and the directory know the same holds."""
+    """Check that callers, clients and the directory agree on all holds (HOLD-1, HOLD-2)."""
     directory = _state(run)
     for member in run.world.clients():
         machine, client, owner = member.machine, member.address, _owner(member)
         there = {hold.id: hold for hold in each(directory, owner)}
         live = {hold for hold in there if not there[hold].lost}
         known = set(machine.state.holds)
-        # A shell has left it to the name.
+        # Holds of an exited sibling client pass to the session name.
         for hold in [hold for hold in live - known if hold.session in run.shells]:
             left = there[hold]
             run.kept[client][hold] = Kept(hold, left.kind, left.group, left.request, left.copy)
@@ -177,7 +174,7 @@ def holds_agree(run: Run) -> None:
             raise broken(
                 "HOLD-1", f"{client} has {sorted(known)}, the directory has {sorted(live)}"
             )
-        # Of an earlier life: now they are this one's to give back.
+        # A restarted client must release the holds of its previous incarnation.
         for line in machine.state.session.found:
             if line.hold in known:
                 run.kept[client].setdefault(
@@ -191,8 +188,9 @@ def holds_agree(run: Run) -> None:
 
 
 def read_what_is_held(run: Run) -> None:
-    """A pinned copy whose node lives can be read: with the bytes that were sealed, as every read is
-    compared.
+    """Check that every pinned copy on a live node can be read.
+
+    As for every read, the model compares the data with the sealed content.
     """
     directory = _state(run)
     reads: dict[int, tuple[str, Kept]] = {}
@@ -213,7 +211,7 @@ def read_what_is_held(run: Run) -> None:
             outcome = outcomes[number]
             if isinstance(outcome, Done) or not _is_readable(_state(run), run, kept):
                 continue
-            # The client's own patience with the node.
+            # These two refusals mean only that the client gave up on the node, so retry.
             if outcome.refusal.reason not in ("BreakerOpen", "Unreachable"):
                 raise broken(
                     "HOLD-1", f"{kept.copy} is pinned by {kept.hold}, and can't be read: {outcome}"
@@ -231,7 +229,7 @@ def read_what_is_held(run: Run) -> None:
 
 
 def _is_readable(directory: DirectoryState, run: Run, kept: Kept) -> bool:
-    """Whether the holder of a PIN may rely on the copy's bytes."""
+    """Return whether the holder of a pin may rely on the copy's data."""
     hold = {hold.id: hold for hold in each(directory)}.get(kept.hold)
     if kept.route is None or not kept.route.address or hold is None or hold.lost:
         return False
@@ -240,9 +238,7 @@ def _is_readable(directory: DirectoryState, run: Run, kept: Kept) -> bool:
 
 
 def release_everything(run: Run) -> None:
-    """Every caller gives back what it was given, and asks again where it was refused for now; the
-    engine's process ends.
-    """
+    """Exit the engine and release every granted hold, retrying after temporary refusals."""
     run.engine_exits()
 
     def left(run: Run) -> list[str]:
@@ -260,7 +256,7 @@ def release_everything(run: Run) -> None:
 
 
 def close_sessions(run: Run) -> None:
-    """One says good-bye; the other just stops."""
+    """Close one client's session cleanly, and crash the other client so that its lease expires."""
     run.ask(CLIENTS[0], CloseSessionOp(), run.world.shape.ms(5_000))
     run.world.advance(run.world.shape.ms(500))
     for client in CLIENTS:
@@ -269,24 +265,21 @@ def close_sessions(run: Run) -> None:
     run.asked.clear()
 
 
-# ---- stores and bytes
-
-
 def _same_as_store(run: Run) -> None:
-    """DUR-1: what a restart would find is what the directory has."""
+    """Check that the metadata store matches the directory's state (DUR-1)."""
     if not run.world.shape.memory:
         same_facts(Directory.load(run.world.store.load()), _state(run))
 
 
 def _clients_were_told_a_history(run: Run) -> None:
-    """LIN-1 and all else that `pinfold/verify/history` has: could it have happened?"""
+    """Check the client history against LIN-1 and the other rules of `pinfold.verify.history`."""
     run.verdict = history_check.check(run.world.recorder.history(complete=True))
     if run.verdict.word == "violated":
         raise broken(run.verdict.violations[0].rule, "\n".join(run.verdict.lines()))
 
 
 def _bytes_are_those_of_records(run: Run) -> None:
-    """No tier keeps bytes that no record knows, nor lacks any that one does."""
+    """Check that each tier stores exactly the copies that its node records, except damaged ones."""
     for member in run.world.nodes():
         for tier in member.tiers:
             wanted = {

@@ -1,6 +1,4 @@
-"""Records that are lost: what an operator does about it (`pinfold backup` before, `pinfold restore`
-after), and what happens to a directory that keeps none.
-"""
+"""Simulated metadata loss: `pinfold restore`, and restarts of an in-memory directory."""
 
 from __future__ import annotations
 
@@ -18,9 +16,7 @@ if TYPE_CHECKING:
     from pinfold.verify.simulator.world import World
 
 LEARN_MS = 400
-"""In so much more time than it takes until a renewal is due its answer has come, whatever the
-client has tried in vain before.
-"""
+"""The time allowed for the response to a due lease renewal, despite earlier failed attempts."""
 
 DEAFENS = (
     "partitions",
@@ -33,13 +29,13 @@ DEAFENS = (
     "directories deposed",
     "commits without room",
 )
-"""What may keep a client from hearing it."""
+"""Counters of the faults that can keep a client from receiving the renewal's response."""
 
 
 def restore(world: World, backup: SimStore | None) -> None:
-    """Go on from a backup, or from what nodes and stores have.
+    """Restore the metadata from `backup`, or if it is None, from the nodes and shared stores.
 
-    The directory is down until it is started.
+    The directory stays down until the caller restarts it.
     """
     if DIRECTORY in world.members:
         world.crash_directory()
@@ -62,7 +58,7 @@ def restore(world: World, backup: SimStore | None) -> None:
 
 
 def port(world: World, member: Member, store: SimStore) -> SimStore | SimCeiling:
-    """The store as a directory has it."""
+    """Return the store for a directory, wrapped in `SimCeiling` if metadata is in memory."""
 
     def beside(work: Later) -> None:
         took_ms = world.chance.below(world.commit_ms + 1)
@@ -74,8 +70,10 @@ def port(world: World, member: Member, store: SimStore) -> SimStore | SimCeiling
 
 
 def begins_anew(world: World, found: DirectoryState) -> None:
-    """A start without records: nobody knows a number that may come again, and soon nobody relies on
-    a hold of before.
+    """Check a directory start without records.
+
+    No process may have seen a revision that could be reused, and clients must soon drop their old
+    holds.
     """
     world.durable, world.anew_at = None, found.meta.revision
     world.committed.clear()

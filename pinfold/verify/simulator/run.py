@@ -1,6 +1,4 @@
-"""A simulated run from its seed: which actions it stands for, playing them, how it failed, a
-shorter list that fails alike.
-"""
+"""Fault profiles, and the generation, execution and shrinking of a seed's actions."""
 
 from __future__ import annotations
 
@@ -34,10 +32,12 @@ from pinfold.verify.simulator.quiescence import finish
 
 @define(frozen=True)
 class Profile:
-    """`faults`: the weight of each fault; the weights of what callers do add up to about 150.
+    """A named mix of faults and cluster settings.
 
-    `shape`: fields of `Shape` that are not left to the seed. `by_seed`: the seed decides by how
-    much the weights are multiplied (`TROUBLE`); every fourth seed has no faults but the wire's.
+    - `faults`: the weight of each fault. The weights of client actions add up to about 150.
+    - `shape`: fields of `ClusterShape` that override the seed's choice.
+    - `by_seed`: whether the seed selects a factor for the fault weights from `FAULT_FACTORS`. Every
+      fourth seed then has only the transport's background faults.
     """
 
     name: str
@@ -48,9 +48,7 @@ class Profile:
 
     @property
     def promises(self) -> tuple[str, ...]:
-        """What must have happened at the end of a run, as counted; nothing where the seed
-        decides.
-        """
+        """The fault counters that must be nonzero after a run. Empty if `by_seed` is set."""
         shown = () if self.by_seed else (name for action in self.faults for name in t.SHOWS[action])
         return tuple(dict.fromkeys(shown))
 
@@ -190,22 +188,20 @@ PROFILES: Final[dict[str, Profile]] = {
 
 Step = tuple[str, tuple[int, ...]]
 Wheel = list[tuple[str, dict[str, range]]]
-"""Actions, each as often as its weight, with what its arguments may be."""
+"""Actions with their argument ranges, each repeated according to its weight."""
 
 TROUBLE: Final = (0, 1, 2, 6)
-"""For profiles that go by the seed: the factors by which the weights of faults are multiplied."""
+"""The factors for the fault weights, from which the seed selects if a profile has `by_seed`."""
 
 FIRST: Final = 7
-"""Each run begins with so many actions, which put its groups."""
+"""The number of initial actions, which put the run's groups and then wait."""
 
 EXTRA_MAX: Final = 3_000
-"""A run takes at most so many more actions until each fault that its profile promises has
-happened.
-"""
+"""The most extra actions that a run takes to trigger the faults that its profile requires."""
 
 
 def wheel_of(weights: Mapping[Action, int], **pools: range) -> Wheel:
-    """`pools`: narrower ranges for the arguments of that name."""
+    """Build an action table from weights. `pools` narrows argument ranges by parameter name."""
     wheel: Wheel = []
     for action, weight in weights.items():
         known = {name: pools.get(name, pool) for name, pool in arguments(action).items()}
@@ -214,16 +210,16 @@ def wheel_of(weights: Mapping[Action, int], **pools: range) -> Wheel:
 
 
 def wheel_for(seed: int, profile: Profile) -> Wheel:
-    """What callers do, and the profile's faults."""
+    """Build the action table of the client actions and the profile's faults."""
     times = TROUBLE[seed % len(TROUBLE)] if profile.by_seed else 1
     return wheel_of(CALLS | {action: weight * times for action, weight in profile.faults.items()})
 
 
 def wheel_towards(names: Sequence[str]) -> Wheel:
-    """What callers do, and the faults that count under one of `names`.
+    """Build an action table that favors the faults with a counter in `names`.
 
-    There is much writing and reading, so that faults have an effect and somebody notices. Nodes are
-    not drained; drained ones are taken back.
+    Puts and gets are frequent, so that faults take effect and are detected. No drain is started,
+    and existing drains are canceled.
     """
     calls: dict[Action, int] = CALLS | {put: 30, get: 30, evict: 15, release: 25, drain: 0}
     faults = {action: 20 for action, shown in SHOWS.items() if not set(shown).isdisjoint(names)}
@@ -232,7 +228,7 @@ def wheel_towards(names: Sequence[str]) -> Wheel:
 
 @define
 class Dice:
-    """The actions that a seed stands for, one after the other."""
+    """A seeded generator of random actions."""
 
     chance: Chance
     wheel: Wheel
@@ -243,22 +239,20 @@ class Dice:
 
 
 def first_steps() -> list[Step]:
-    """What every run begins with."""
+    """Return the actions that start every run: a put of each group, then a wait."""
     steps: list[Step] = [("put", (group % 2, group, 3, 0, 3)) for group in range(GROUPS)]
     return [*steps, ("wait", (300,))]
 
 
 def steps_of(seed: int, count: int, wheel: Wheel | None = None) -> list[Step]:
-    """The first `count` actions that a seed stands for, of the profile `mixed` or from a wheel of
-    one's own.
-    """
+    """Return a seed's first `count` actions, drawn from `table` or else the profile `mixed`."""
     dice = Dice(Chance(seed), wheel or wheel_for(seed, PROFILES["mixed"]))
     return [*first_steps(), *(dice.step() for _ in range(count - FIRST))]
 
 
 @define
 class Failure:
-    """One run that went wrong. `steps`: what had been done when it did."""
+    """A failed run. `steps` lists the actions up to the failure."""
 
     seed: int
     steps: list[Step]
@@ -271,16 +265,16 @@ class Failure:
 
 
 def play(seed: int, steps: Sequence[Step], **changes: Any) -> Run | Failure:
-    """One run from its beginning to rest. `changes`: what is otherwise in the seed's cluster."""
+    """Run `steps` and then quiesce. `changes` overrides fields of the seed's cluster shape."""
     return drive(seed, evolve(shape_of(seed), **changes), lambda run: iter(steps))
 
 
 def drive(
     seed: int, shape: Shape, actions: Callable[[Run], Any], tail: int | None = 400
 ) -> Run | Failure:
-    """One run from its beginning to rest.
+    """Start a cluster, execute the actions and then quiesce.
 
-    `actions(run)` gives its actions, one when the one before has been done.
+    `actions(run)` yields the actions. Each is requested only after the previous one has run.
     """
     run = Run(shape, tail)
     done: list[Step] = []
@@ -292,14 +286,15 @@ def drive(
             ACTIONS[name](run, *args)
         run.faults = faults_of(run)
         finish(run)
-    except Exception as error:  # noqa: BLE001  whatever it is, the reader needs the way to see it again
+    # Any exception becomes a `Failure`, so that the run can be reproduced.
+    except Exception as error:  # noqa: BLE001
         run.faults = run.faults or faults_of(run)
         return Failure(seed, done, error, run)
     return run
 
 
 def faults_of(run: Run) -> dict[str, int]:
-    """What has gone wrong so far, by name, and how often."""
+    """Return how often each fault has occurred so far, by name."""
     wire = run.world.wire
     met = {
         LOST: wire.counters.lost,
@@ -314,7 +309,7 @@ def faults_of(run: Run) -> dict[str, int]:
 
 
 def missing(run: Run, profile: Profile) -> list[str]:
-    """Promises of the profile that nothing has kept so far."""
+    """Return the profile's required faults that have not occurred yet."""
     met = faults_of(run)
     return [name for name in profile.promises if name not in met]
 
@@ -322,9 +317,10 @@ def missing(run: Run, profile: Profile) -> list[str]:
 def shrink(
     failure: Failure, again: Callable[[Sequence[Step]], Run | Failure], seconds: float = inf
 ) -> Failure:
-    """A shorter list of actions with the same kind of end: pieces are left out, large ones first.
+    """Shrink a failure by removing slices of its actions, large slices first.
 
-    `again` plays a list. After `seconds`, the shortest so far is returned.
+    `rerun` executes a list of actions. A shorter list is kept if it fails in the same way. After
+    `seconds`, the shortest failure so far is returned.
     """
     best, deadline = failure, monotonic() + seconds
     size = max(1, len(best.steps) // 2)
@@ -347,7 +343,7 @@ class BadLine(PinfoldError):
 
 
 def line_of(step: Step) -> str:
-    """The line that stands for an action."""
+    """Format an action as a line of a scenario file."""
     name, numbers = step
     return " ".join(
         [
@@ -361,7 +357,7 @@ def line_of(step: Step) -> str:
 
 
 def step_of(words: Sequence[str]) -> Step:
-    """The action that a line stands for. Raises `BadLine`."""
+    """Parse the tokens of a scenario line into an action. Raises `BadLine`."""
     action = ACTIONS.get(words[0])
     if action is None:
         raise BadLine(f"unknown simulator action {words[0]!r}")
@@ -381,11 +377,10 @@ def step_of(words: Sequence[str]) -> Step:
 
 
 class SimPlay:
-    """One run, line by line. `lines`: its output since the caller last emptied it. A broken
-    invariant is raised.
+    """A simulated run that executes a scenario line by line, and raises on a violated invariant.
 
-    Only `rest` has an output. All the same, every event is checked, and each answer is compared
-    with what callers may rely on.
+    `lines` holds the output since the caller last cleared it. Only `rest` produces output, but
+    every event is still checked, and every response is compared with the reference model.
     """
 
     def __init__(self, seed: int, profile: str) -> None:
@@ -396,7 +391,7 @@ class SimPlay:
         self.run.start()
 
     def do(self, words: Sequence[str]) -> None:
-        """One line: an action, or `rest`."""
+        """Execute one line: an action, or `rest` to quiesce the cluster."""
         if list(words) == ["rest"]:
             finish(self.run)
             self.lines.append("at rest")
@@ -406,10 +401,9 @@ class SimPlay:
 
 
 def scenario(seed: int, profile: str, steps: Iterable[Step], found: Sequence[str]) -> str:
-    """A run as a transcript.
+    """Format a run as a scenario file, whose replay fails at the same point or completes.
 
-    Played again, it breaks where the run did, or comes to its end. `found` says what was wrong: the
-    first line of each text becomes a comment.
+    `notes` describes the failure. The first line of each note becomes a comment.
     """
     about = [f"# {text.splitlines()[0]}" for text in found]
     blocks = [

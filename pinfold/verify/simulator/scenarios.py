@@ -1,4 +1,4 @@
-"""A failed run as readable steps, and the replay of its scenario file."""
+"""Readable descriptions of a failed run's steps, and the replay of scenario files."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from pinfold.verify.simulator.model import CLIENTS
 from pinfold.verify.simulator.run import BadLine, SimPlay, Step
 
 FAULTS_FILE: Final = "faults: "
-"""Starts the comment of a scenario that names its file of faults, relative to the scenario."""
+"""The prefix of a scenario comment that gives the custom faults file, relative to the scenario."""
 
 
 def describe(step: Step, shape: Shape) -> str:
-    """An action with names and durations in place of its numbers."""
+    """Describe an action with names and durations in place of its numbers."""
     meanings: dict[str, Sequence[str]] = {
         "client": CLIENTS,
         "place": [*shape.names, "any", STORE],

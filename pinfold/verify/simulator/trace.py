@@ -1,11 +1,16 @@
-"""The trace of a simulated run: one JSON object a line, the same bytes for the same seed.
+"""The trace of a simulated run: one JSON object per line, byte-identical for the same seed.
 
-    {"n": 17, "at": 203, "who": "node/n1", "event": "Fetch(c0.9.0) (order 1.1.2)", "out": ["work LoadBlocks"], "sum": "5ac0..."}
+    {"n": 17, "at": 203, "who": "node/n1", "event": "Fetch(c0.9.0) (order 1.1.2)",
+     "out": ["work LoadBlocks"], "sum": "5ac0..."}
 
-`n` counts events, `at` is virtual time in ms, `who` the process (`*`: what happens to the cluster),
-`out` what left it or is to leave with its next commit, in order; `sum` is a digest of the event and
-of all outputs with all their fields. The digest of a run is that of its trace: equal digests are
-equal events, times, outputs, records and order (DET-1).
+- `n`: the event's number.
+- `at`: virtual time in ms.
+- `who`: the process, or `*` for an action on the cluster.
+- `out`: the outputs in order, including those that wait for the next commit.
+- `sum`: a digest of all fields of the event and its outputs.
+
+A run's digest is the digest of its trace, so equal digests mean equal events, times, outputs,
+records and order (DET-1).
 """
 
 from __future__ import annotations
@@ -25,21 +30,21 @@ from pinfold.core.reports import Heartbeat
 from pinfold.verify.checker import formatting
 
 NOISE: Final = (Tick, Heartbeat, HeartbeatSeen)
-"""What a story for people leaves out, unless something came of it."""
+"""Periodic events, which a failure report omits unless they produced output."""
 
 
 @define(frozen=True)
 class Names:
-    """How groups are called. What `words` needs of a cast."""
+    """Display names of groups, with the fields that the model checker's `formatting` reads."""
 
     groups: tuple[str, ...]
     group_at: Mapping[Any, int]
 
 
 class Trace:
-    """Takes the events of one run.
+    """A recorder of one run's events.
 
-    `tail`: how many lines are kept for a story; None keeps all of them.
+    `tail` is the number of lines to keep in `lines`; None keeps all of them.
     """
 
     def __init__(self, groups: Iterable[Any], tail: int | None = 400) -> None:
@@ -52,12 +57,10 @@ class Trace:
         self.count = 0
         self.lines: deque[str] = deque(maxlen=tail)
         self.story: deque[str] = deque(maxlen=400)
-        """The last lines that are no noise."""
+        """The latest lines, without periodic events that produced no output."""
 
     def event(self, now: int, who: str, event: Any, ready: Ready | None = None) -> None:
-        """One event at one process, and what came of it; without `ready`, what happens to the
-        cluster.
-        """
+        """Record a process's event and outputs, or a cluster action if `ready` is None."""
         document: dict[str, Any] = {"n": self.count + 1, "at": now, "who": who}
         if ready is None:
             document["event"] = str(event)
@@ -73,7 +76,7 @@ class Trace:
             self.story.append(line)
 
     def digest(self) -> str:
-        """Of all lines so far."""
+        """Return the digest of all lines so far."""
         return self._digest.hexdigest()
 
     def _outputs(self, ready: Ready) -> Iterable[str]:
@@ -88,8 +91,10 @@ class Trace:
 
 
 def first_difference(one: Iterable[str], other: Iterable[str]) -> tuple[int, str, str] | None:
-    """Where two traces part: `(line number from 1, line of one, line of the other)`, "" for an
-    ended one; None if equal.
+    """Return the first difference between two traces, or None if they are equal.
+
+    The result is (line number from 1, first trace's line, second trace's line), with "" for a trace
+    that has ended.
     """
     mine, theirs = list(one), list(other)
     for at in range(max(len(mine), len(theirs))):

@@ -1,11 +1,11 @@
-"""A whole cluster on virtual time, turned by the very loops of production, and everything that may
-go wrong with it.
+"""A simulated cluster on virtual time, run by the production event loops, with fault injection.
 
-Each process has a clock of its own (an offset from virtual time), byte work takes time and ends in
-another order than it was asked for, a commit takes time in which the directory hears nothing, and a
-crash loses what was not durable. SSD tiers and remote stores outlive their processes. After every
-step: the machine's invariants, what may never go back, and the records of the directory against
-what the nodes really have (`checks`).
+Each process has its own clock, offset from virtual time. Storage I/O takes time and completes out
+of order. A commit takes time, during which the directory reads no input. A crash loses everything
+that is not durable, while SSD tiers and shared stores outlive their processes.
+
+Every step is followed by checks of the state machine's invariants, of monotonic values, and of the
+directory's records against the nodes' actual copies (see `checks`).
 """
 
 from __future__ import annotations
@@ -56,19 +56,19 @@ from pinfold.verify.simulator.trace import Trace
 SILENT = Log("simulator", threshold=1_000)
 READ_AGAIN_MS = 1_000
 DEPOSED_SHARE = 4
-"""One in so many messages for the directory goes to the deposed one."""
+"""One in this many messages to the directory goes to the superseded directory instead."""
 
 
 class World(VirtualTime):
-    """The cluster.
+    """A simulated cluster: its processes, transport, stores and scheduled callbacks.
 
-    `on_reply(client, call, outcome)` is told every answer to a caller; `on_message` what comes for
-    a peer that is no process of ours (the engine that holds guards).
+    `on_reply(client, call, outcome)` receives the result of every call. `on_message` holds the
+    handlers of peers that are not simulated processes, such as the engine that holds guards.
     """
 
     STEPS_MAX = 3_000
     WHOLE_EVERY = 200
-    """Every so many steps the whole state is checked, also what the last step did not touch."""
+    """The number of steps between checks of the whole cluster, including unchanged state."""
 
     def __init__(
         self, shape: Shape, on_reply: Callable[[str, Any, Any], None], trace: Trace
@@ -86,47 +86,44 @@ class World(VirtualTime):
         self.store = SimStore(RECORD_TYPES, store_id="model", sync=shape.memory)
         self.store.counts, self.store.commits = self.counts, int if shape.memory else self.commits
         self.anew: Callable[[], object] = int
-        """Told when a directory begins that has no records of before, at `anew_at`: no number had
-        come so far.
+        """Called when a directory starts without records, at revision `blank_start_revision`.
+
+        No earlier revision is that high.
         """
         self.anew_at = -1
         self.members: dict[str, Member] = {}
         self.deposed: Member | None = None
-        """A directory that does not know that another one has its store. It hears some of what is
-        for the directory.
-        """
+        """A superseded directory, unaware of its successor, that still gets some messages."""
         self.boots: dict[str, int] = {}
         self.disks: dict[str, SimTier] = {}
-        # Copies whose bytes were damaged, lost or unreadable on purpose.
+        # Copies whose data an injected fault corrupted, deleted or made unreadable.
         self.damaged: dict[CopyId, None] = {}
         self.remote = SimTier(self.counts, self.damaged, durable=True)
         self.checks: list[Callable[[], None]] = []
         self.on_reply = on_reply
         self.on_message: dict[str, Callable[[Any], None]] = {}
         self.plans: list[tuple[int, int, Callable[[], object], bool]] = []
-        """What ends by itself: `(when, order, what to do)`."""
+        """Scheduled callbacks: (time in ms, tiebreaker, callback, whether `heal` runs it)."""
         self.durable: DirectoryState | None = None
-        """What the directory has committed, and knows that it has; `on_durable` is told each
-        time.
+        """The latest state that the directory knows to be committed.
+
+        Each update calls `on_durable`.
         """
         self.on_durable: Callable[[], object] = int
         self.committed: list[DirectoryState] = []
-        """What commits have made since: a crash may have come before them or after them."""
-        self.backup: SimStore | None = None  # of the metadata, as an operator has made it
+        """The states of commits after `durable`, each of which may or may not survive a crash."""
+        self.backup: SimStore | None = None  # an operator's backup of the metadata
         self.restores = 0
         self._answered: deque[tuple[str, int, Future[Done]]] = deque()
 
     def start(self) -> None:
-        """All that the shape names comes to life."""
+        """Start the directory and all nodes."""
         self.start_directory()
         for name in self.shape.names:
             self.start_node(name)
 
     def _enter(self, address: str) -> Member:
-        """A process that starts now.
-
-        Clocks differ in their time and, where they drift, in their rate.
-        """
+        """Create a process with a random clock offset and, if enabled, random clock drift."""
         local, drift = self.chance.below(100_000), self.chance.below(201) - 100
         clock = Clock(local, self.now, 1_000 + (drift if self.shape.drift else 0))
         member = self.members[address] = Member(
@@ -135,7 +132,7 @@ class World(VirtualTime):
         return member
 
     def _leave(self, member: Member) -> None:
-        """It is dead, with all that it had not said."""
+        """Remove a dead process and discard its unsent outputs."""
         if member is self.deposed:
             self.deposed = None
             return
@@ -148,7 +145,7 @@ class World(VirtualTime):
         return self.members.get(member.address) is member or self.deposed is member
 
     def _drive(self, member: Member, machine: Any, **ports: Any) -> Driver:
-        """The driver of a machine whose steps are watched."""
+        """Build a driver that monitors every step of `machine`."""
         driver = Driver(machine, **ports)
         if isinstance(machine, Client):
             self.recorder.watch(member.address, driver)
@@ -159,16 +156,15 @@ class World(VirtualTime):
         driver.machine = Watched(self, member, driver.machine)
         return driver
 
-    # ---- the directory
-
     @property
     def directory(self) -> Directory | None:
         member = self.members.get(DIRECTORY)
         return None if member is None else member.machine
 
     def start_directory(self) -> None:
-        """From what the store has. Its first commit may fail as any other: then it is down
-        again.
+        """Start a directory from the metadata store.
+
+        Its first commit may fail like any other, which stops the directory again.
         """
         member = self._enter(DIRECTORY)
         member.loop = DirectoryLoop(
@@ -188,7 +184,7 @@ class World(VirtualTime):
             self._directory_ends(member, error)
 
     def _open_store(self, member: Member) -> SimStore | SimCeiling:
-        """Once more, after a commit of unknown end. What became of it is now decided."""
+        """Reopen the store after a commit with an unknown outcome, which settles that outcome."""
         self.counts.note("terms ended by a commit")
         store = member.loop.store.inner if self.shape.memory else member.loop.store
         store.sync()
@@ -196,9 +192,9 @@ class World(VirtualTime):
         return port(self, member, store)
 
     def _directory_ends(self, member: Member, error: Exception) -> None:
-        """A process that can't go on ends, and its supervisor starts it again.
+        """Remove a directory that cannot continue, and schedule a restart as a supervisor would.
 
-        Only a deposed one may meet a later term.
+        Only a superseded directory may encounter a later term.
         """
         if member is self.deposed:
             self.counts.note("deposed directories stopped by the store")
@@ -211,16 +207,14 @@ class World(VirtualTime):
         self.after(1 + self.chance.below(200), self.revive_directory)
 
     def commits(self) -> int:
-        """A commit is being made of all that the directory has decided. Returns how long it
-        takes.
-        """
+        """Check and record the state being committed, and return the commit's duration in ms."""
         assert self.directory is not None
         check_all(self.directory.state, self.config)
         self.committed.append(self.directory.state.copy())
         return self.chance.below(self.commit_ms + 1)
 
     def _is_durable(self) -> None:
-        """What the directory has committed is there to stay, and it knows that."""
+        """Make the directory's latest commit durable, and record that the directory knows this."""
         if self.committed:
             self.durable = self.committed[-1]
             self.committed.clear()
@@ -228,18 +222,19 @@ class World(VirtualTime):
             self.on_durable()
 
     def revive_directory(self) -> None:
-        """Until a start succeeds."""
+        """Start a directory if none is running. A failed start schedules another attempt."""
         if DIRECTORY not in self.members:
             self.start_directory()
 
     def crash_directory(self) -> None:
-        """A commit that is under way has happened, or not."""
+        """Crash the directory. A commit in flight may or may not survive."""
         self._leave(self.members[DIRECTORY])
         self.store.crash(self.chance.pick((0, self.store.unsynced)))
 
     def depose(self) -> None:
-        """A second directory starts on the store; the first does not know it, goes on, and is heard
-        for a while.
+        """Start a second directory on the same metadata store.
+
+        The superseded directory is unaware of this, and keeps exchanging messages for a while.
         """
         old = self.members.pop(DIRECTORY)
         self.wire.remove(DIRECTORY)
@@ -249,13 +244,11 @@ class World(VirtualTime):
         self.store = self.store.successor()
         self.start_directory()
 
-    # ---- nodes
-
     def start_node(self, name: str, address: str = "") -> None:
-        """A new boot: DRAM is empty, the disk has what was published on it.
+        """Boot a node, with empty DRAM and the published copies still on its disk.
 
-        A twin (another address) has a disk of its own, and says that it comes with the machine:
-        else it would be refused for that alone.
+        A duplicate node (with another `address`) has its own disk, declared as ephemeral. Otherwise
+        the unmarked disk alone would get the duplicate refused.
         """
         address = address or f"node/{name}"
         boot = self.boots[name] = self.boots.get(name, 0) + 1
@@ -295,9 +288,7 @@ class World(VirtualTime):
         self._leave(self.members[address])
 
     def _node_ends(self, member: Member) -> None:
-        """A node that has stopped by itself is started again, as a supervisor does; but not a
-        twin.
-        """
+        """Remove a node that exited, and schedule a restart unless it is a duplicate node."""
         self.crash_node(member.address)
         if not member.address.endswith("x"):
             self.after(
@@ -314,8 +305,6 @@ class World(VirtualTime):
     def clients(self) -> list[Member]:
         return [member for member in self.members.values() if isinstance(member.machine, Client)]
 
-    # ---- clients
-
     def start_client(self, client: str) -> None:
         life = self.boots[client] = self.boots.get(client, 0) + 1
         member = self._enter(client)
@@ -326,7 +315,7 @@ class World(VirtualTime):
         self._leave(self.members[client])
 
     def call(self, client: str, number: int, op: Any, timeout_ms: int) -> Future[Done]:
-        """Give a client a call; `on_reply` is told how it ends, unless it is cancelled."""
+        """Submit a call to a client. `on_reply` receives the result unless the call is canceled."""
         member = self.members[client]
         future: Future[Done] = member.loop.submit(op, timeout_ms)
         future.add_done_callback(lambda done: self._answered.append((client, number, done)))
@@ -334,8 +323,9 @@ class World(VirtualTime):
         return future
 
     def _tell(self) -> None:
-        """Callers are told outside of the loop: what they do about it may be wrong, and has to be
-        heard.
+        """Pass finished calls to `on_reply`.
+
+        This runs outside the client's loop, so that an exception from a caller's check propagates.
         """
         while self._answered:
             client, number, future = self._answered.popleft()
@@ -351,28 +341,24 @@ class World(VirtualTime):
             )
             self.on_reply(client, number, done)
 
-    # ---- faults that end by themselves
-
     def resume(self, member: Member) -> None:
-        """What came meanwhile is there at once."""
+        """Resume a paused process, which then receives all queued messages at once."""
         if member.paused and self.lives(member):
             if self.now - member.paused_at > self.config.node_lease_ms:
                 self.counts.note("pauses longer than a lease")
             member.paused = False
 
     def pause(self, member: Member) -> None:
-        """It stops where it is; messages for it wait."""
+        """Pause a process. Messages to it are queued."""
         self.counts.note("pauses")
         member.paused, member.paused_at = True, self.now
 
     def after(self, ms: int, what: Callable[[], object], *, surely: bool = False) -> None:
-        """Plan something: faults end by themselves.
+        """Schedule the callback `what` to run in `ms`, typically to end a fault.
 
-        `surely`: it happens at the latest when all is healed.
+        `heal` discards pending callbacks, but runs those with `surely` set.
         """
         self.plans.append((self.now + ms, self.steps, what, surely))
-
-    # ---- time
 
     def _round(self) -> bool:
         busy = False
@@ -403,9 +389,9 @@ class World(VirtualTime):
         return busy
 
     def _serve(self, member: Member) -> bool:
-        """Let a process say what its last turn has brought, and take another one, if that is due.
+        """If a process is due, send its pending outputs and run its next iteration.
 
-        Was it?
+        Return whether the process was due.
         """
         due = member.due if self.lives(member) else None
         if due is None or due > self.now:
@@ -417,14 +403,14 @@ class World(VirtualTime):
             self._speak(member)
         if self.lives(member):
             self._tell()
-        self._answered.clear()  # nobody hears what a process was told that has died over it
+        self._answered.clear()  # results die with a crashed process
         return True
 
     def _turn(self, member: Member) -> None:
         loop = member.loop
         try:
             member.turn(loop.turn)
-            # What was decided and not written is no state to look at.
+            # Run another iteration, so that checks never see decisions whose commit failed.
             if isinstance(loop, DirectoryLoop) and not loop.begun:
                 member.turn(loop.turn)
         except (TermEnded, StoreError) as error:
@@ -434,8 +420,8 @@ class World(VirtualTime):
             self._node_ends(member)
 
     def _speak(self, member: Member) -> None:
-        """Its turn is over: what was committed is durable, and its words leave."""
-        # One that ends may not know what became of its commit.
+        """End an iteration: make its commit durable, then send its outputs."""
+        # An exiting directory may not know the outcome of its last commit.
         if self.members.get(DIRECTORY) is member and member.code is None:
             self._is_durable()
         if not member.speak():
@@ -444,7 +430,7 @@ class World(VirtualTime):
             self._ends(member)
 
     def _ends(self, member: Member) -> None:
-        """Its supervisor starts it again."""
+        """Restart a process that exited, as its supervisor would."""
         if isinstance(member.machine, Node):
             self._node_ends(member)
         else:
@@ -459,10 +445,8 @@ class World(VirtualTime):
             if member is not None and (due := member.due) is not None:
                 yield due
 
-    # ---- the end of faults
-
     def heal(self) -> None:
-        """From now on nothing goes wrong: dead processes are replaced, and twins are gone."""
+        """Stop all faults, restart dead nodes and the directory, and remove duplicate nodes."""
         plans, self.plans = self.plans, []
         for *_, what, surely in plans:
             if surely:
