@@ -1,13 +1,12 @@
-"""The audit at the end of a job, as a process of its own: what the directory has stored against
-what nodes and stores have.
+"""A workload's final audit, which compares the stored metadata with the nodes and shared stores.
 
-    echo '{"config": FILE, "data": FOLDER, "nodes": {"n1": "tcp://..."}}' | python -m pinfold.workloads.audit
+    echo '{"config": FILE, "data": FOLDER, "nodes": {"n1": "tcp://..."}}' |
+        python -m pinfold.workloads.audit
 
-The directory is not asked and need not run: its state is loaded from the records in its store,
-every invariant is asked of it, and every copy in it is compared with the inventory that its node
-gives and with the objects in the shared stores. Findings go to stdout as JSON. A broken invariant
-ends this process with its traceback: nothing catches it, and the job that has started us counts it
-as a violation.
+The audit runs as a separate process and does not need a running directory. It loads the records
+from the metadata store, checks every invariant, and compares each copy with its node's inventory or
+its shared store's objects. Findings are written to stdout as JSON. A violated invariant ends the
+process with a traceback, which the parent counts as a violation.
 """
 
 from __future__ import annotations
@@ -40,13 +39,16 @@ ANSWER_MS: Final = 10_000
 
 
 def stored_state(folder: Path) -> DirectoryState:
-    """What the records in a directory's store say, also while it works. Raises StoreError."""
+    """Load a directory's state from its metadata store, even while the directory runs.
+
+    Raises StoreError.
+    """
     with LmdbStore(folder, RECORD_TYPES, create=False, readonly=True, versions=FORMAT) as store:
         return Directory.load(store.load())
 
 
 def inventory(endpoint: str, key: KeyPair | None = None) -> list[InventoryEntry]:
-    """All that a node has, page by page. Raises WorldError when it does not answer."""
+    """Fetch all pages of a node's inventory. Raises WorldError if the node does not respond."""
     entries: list[InventoryEntry] = []
     with ClientWire(f"client/audit-{clock_ms()}-{without_key(endpoint)[-5:]}", key=key) as wire:
         more, after = True, NO_COPY
@@ -71,7 +73,7 @@ def _page(wire: ClientWire, endpoint: str, after: CopyId, token: str) -> CopiesL
 
 
 def objects(folder: Path | str) -> tuple[list[InventoryEntry], list[Finding]]:
-    """What lies in a shared store, every byte read; and what of it is damaged."""
+    """Verify every byte in a shared store. Return its objects, and findings for damaged ones."""
     store = open_shared(folder)
     try:
         report = store.scan()
@@ -96,9 +98,7 @@ def objects(folder: Path | str) -> tuple[list[InventoryEntry], list[Finding]]:
 
 
 def restless(state: DirectoryState, stores: Mapping[str, Path]) -> list[str]:
-    """What is not at rest yet: sessions, holds, groups and copies on their way, objects that a
-    store's steward has to free.
-    """
+    """List the sessions, holds, transitions and orphaned objects that prevent quiescence."""
     found = [f"session {session.name or session.id} is open" for session in state.sessions.values()]
     found += [finding.what for finding in unrest(state)]
     for name, folder in stores.items():
@@ -112,7 +112,7 @@ def restless(state: DirectoryState, stores: Mapping[str, Path]) -> list[str]:
 
 
 def findings(settings: Settings, folder: Path, nodes: Mapping[str, str]) -> list[Finding]:
-    """Everything that does not add up. Raises InvariantViolation as it is."""
+    """Audit a cluster and return all inconsistencies. An InvariantViolation propagates."""
     state = stored_state(folder)
     key = client_key(settings.keys.file) if settings.keys.file else None
     places: dict[NodeName, Iterable[InventoryEntry]] = {

@@ -1,7 +1,7 @@
-"""The load of `soak --faults`, and its service check.
+"""The load generator and availability check of `soak --faults`.
 
 The load is open-loop: calls start at a fixed rate, so a stalled call does not hide the ones behind
-it. All share one connection.
+it. All calls share one connection.
 """
 
 from __future__ import annotations
@@ -34,13 +34,11 @@ TIMEOUT_MS: Final = 2_000
 SUCCESS_MIN: Final = 0.99
 SLOWDOWN_MAX: Final = 2.0
 HELD, RENEWED = 96, 8
-"""Pinned groups per node, which exceed its DRAM, and how many of them are replaced after each
-fault.
-"""
+"""Pinned groups per node (more than fit in its DRAM), and how many are replaced per fault."""
 
 
 class Call(NamedTuple):
-    """A scored call. `needs`: the one process without which it cannot succeed."""
+    """A call that counts toward availability. `needs` names the one process that it depends on."""
 
     operation: str
     needs: str
@@ -49,10 +47,10 @@ class Call(NamedTuple):
 
 @define
 class Service:
-    """The calls that needed only healthy parts.
+    """The success count and latency of the calls that depended only on healthy components.
 
-    `slowdown`: median latency over the fault-free median, by operation. `named`: the parts that
-    `status` called unhealthy.
+    `slowdown` is the median latency divided by the fault-free median, by operation. `named` lists
+    the components that `status` reported as unhealthy.
     """
 
     calls: int
@@ -68,6 +66,7 @@ class Service:
         )
 
     def problems(self, sick: str = "") -> list[str]:
+        """List the missed service targets. `status` must name `faulty`, unless it is ""."""
         found = [
             f"median {name} latency rose {ratio} times"
             for name, ratio in self.slowdown.items()
@@ -81,7 +80,7 @@ class Service:
 
 
 def score(calls: Sequence[Call], baseline: Sequence[Call], sick: Sequence[str]) -> Service:
-    """Compare the calls that needed only healthy parts with fault-free ones."""
+    """Compare the calls that depended only on healthy components with the fault-free baseline."""
     healthy = [call for call in calls if call.needs not in sick]
     ratios = {}
     for operation in sorted({call.operation for call in healthy}):
@@ -94,9 +93,9 @@ def score(calls: Sequence[Call], baseline: Sequence[Call], sick: Sequence[str]) 
 
 
 class Load(ReplayingClient):
-    """Puts, reads and moves groups, and verifies every byte.
+    """An open-loop load that puts, reads and moves groups, and verifies every byte.
 
-    `held`: the pinned groups of each node, oldest first.
+    `held` lists the pinned groups of each node, oldest first.
     """
 
     def __init__(self, job: ClientJob, caller: Caller) -> None:
@@ -122,9 +121,9 @@ class Load(ReplayingClient):
             self._many("put", [self._new_put() for _ in batch], CALL_MS)
 
     def run(self, seconds: float, *, unscored_s: float = 0) -> list[Call]:
-        """Apply the load for `unscored_s`, then for `seconds`.
+        """Apply the load for a warm-up of `unscored_s`, then for `seconds`.
 
-        Returns the scored calls of the second part.
+        Return the scored calls that started after the warm-up.
         """
         scored: list[Call] = []
         flying: dict[Future[Outcome], tuple[str, str, Any, bool]] = {}
@@ -152,7 +151,7 @@ class Load(ReplayingClient):
     def _op(self, step: str, node: str) -> Op:
         if step == "get":
             return GetGroup(self.held[node][self._draw.below(len(self.held[node]))].group)
-        if step == "sample":  # wherever it is by now: moved, spilled or evicted
+        if step == "sample":  # a recent group, which may have been moved, spilled or evicted
             return GetGroup(self._recent[self._draw.below(len(self._recent))])
         return self._new_put(node if step == "move" else "")
 
@@ -176,9 +175,8 @@ class Load(ReplayingClient):
         self._recent.append(put.spec.group)
         return evolve(put, node=NodeName(node))
 
-    # ---- holds, between faults
-
     def renew_holds(self) -> None:
+        """Release each node's oldest pinned groups, and pin new ones until the node has enough."""
         until = time.monotonic() + RECOVER_S
         for node, held in self.held.items():
             self._unpin(held[:RENEWED])
@@ -203,7 +201,7 @@ class Load(ReplayingClient):
     def audit_holds(self, node: str) -> list[PutDone]:
         """Read all of a node's pinned groups.
 
-        Returns, and forgets, those whose pin or copy is gone.
+        Return the groups whose pin or copy is gone, and remove them from `held`.
         """
         lost: list[PutDone] = []
         unsure, until = self.held[node], time.monotonic() + RECOVER_S

@@ -24,13 +24,14 @@ from pinfold.core.ids import GroupId
 
 
 def group_ids(chain: Iterable[Hashable]) -> list[GroupId]:
-    """IDs for a chain of chained block hashes."""
+    """Return the group IDs for a sequence of chained block hashes."""
     return [GroupId(blake2b(repr(block).encode(), digest_size=16).digest()) for block in chain]
 
 
 def exact_lru(chains: Iterable[Sequence[Hashable]], capacity: int) -> Iterator[int]:
-    """Each request's usable prefix in an ideal LRU cache of `capacity` chunks that evicts tails
-    before heads.
+    """Yield each request's usable prefix length in an ideal LRU cache of `capacity` chunks.
+
+    The cache evicts the tail of a chain before its head.
     """
     order: OrderedDict[Hashable, None] = OrderedDict()
     for chain in chains:
@@ -44,7 +45,10 @@ def exact_lru(chains: Iterable[Sequence[Hashable]], capacity: int) -> Iterator[i
 def usable_hits(
     chains: Iterable[Sequence[GroupId]], capacity: int, policy: str = ADAPTIVE
 ) -> Iterator[int]:
-    """Each request's usable prefix in a cache of `capacity` chunks with the default watermarks."""
+    """Yield each request's usable prefix length in a cache of `capacity` chunks.
+
+    The cache uses the default watermarks.
+    """
     high, low = (
         capacity * mark // 1000 for mark in (DirectoryConfig().high, DirectoryConfig().low)
     )

@@ -1,9 +1,9 @@
-"""Calls of a job's worker: the client library, several calls at once, and every refusal as a value.
+"""The client wrapper for workload processes, with batched calls and refusals as return values.
 
     with Caller(endpoint, "c1", seed=7) as caller:
-        [located] = caller.calls([Ask(Locate(...))], timeout_ms=5_000)        # answers in order
+        [located] = caller.call_all([Ask(Locate(...))], timeout_ms=5_000)  # results in order
 
-For jobs that replay, move and watch: they know what they ask and count what is refused.
+Workers that replay, move or inspect groups use it to issue operations directly and count refusals.
 """
 
 from __future__ import annotations
@@ -28,17 +28,17 @@ from pinfold.verify.history.record import Recorder
 
 LEAVE_MS: Final = 5_000
 QUICK: Final = {"lease_ms": 3_000, "node_attempt_ms": 500}
-"""What differs from the defaults, so that faults are over in seconds."""
+"""Client settings that override the defaults, so that recovery from a fault takes seconds."""
 PART_MINUTES: Final = 10
-"""A history is cut, so that it can be checked in a bounded memory, about 1 KB an operation."""
+"""The time span of one history file. It bounds the checker's memory, about 1 KB per operation."""
 MINUTE_NS: Final = 60 * 10**9
 
 
 @define
 class Outcome:
-    """The end of one call: a value or a refusal, and how long it took.
+    """The result of one call: a value or a refusal, and the latency.
 
-    `definite`: a refused call surely did not happen.
+    `definite` means that a refused call certainly had no effect.
     """
 
     value: Any
@@ -52,11 +52,13 @@ class Outcome:
 
 
 class Caller:
-    """See the module.
+    """A client session that times its calls and returns refusals instead of raising them.
 
-    `near`: the node to read from; `session`: the session's name, to be found by in `Describe`.
-    `quick`: with `QUICK`. `history`: a folder, common to all clients, where `write_down` adds what
-    was asked and told.
+    - `session`: the session's name, which appears in responses to `Describe`.
+    - `near`: the preferred node for reads.
+    - `quick`: whether to apply `SHORT_TIMEOUTS`.
+    - `history`: a folder shared by all clients, to which `flush_history` appends calls and their
+      results. With "", no history is recorded.
     """
 
     def __init__(
@@ -88,15 +90,15 @@ class Caller:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        """The session ends now, and with it its holds, not with its lease."""
+        """Close the session, which releases its holds without waiting for the lease to expire."""
         self._loop.close(end_session=True, timeout_ms=LEAVE_MS)
 
     def write_down(self) -> None:
-        """Add what has ended since the last time to the history.
+        """Append the calls that finished since the last flush to the history file.
 
-        One write, so that lines of several clients don't mix.
+        A single write keeps the lines of different clients from interleaving.
         """
-        # The file has its first line.
+        # Skip the header line, which the file already has.
         lines = islice(History(self._recorder.take()).lines(), 1, None)
         if self._history:
             with history_file(Path(self._history), time.monotonic_ns()).open(
@@ -105,13 +107,13 @@ class Caller:
                 file.write("".join(f"{line}\n" for line in lines).encode())
 
     def count(self, name: str) -> int:
-        """One of the machine's counters (`retries`, `stale_routes`)."""
+        """Return a counter of the client state machine, such as `retries` or `stale_routes`."""
         return self._loop.machine.state.counters.get(name, 0)
 
     def calls(self, ops: Sequence[Op], timeout_ms: int) -> list[Outcome]:
-        """All at once; the outcomes in the order of the calls.
+        """Run `ops` concurrently and return their results in the same order.
 
-        Raises WorldError when the library breaks its word (ANSWER-1).
+        Raises WorldError if the client library fails to complete a call (ANSWER-1).
         """
         begun_ns = time.perf_counter_ns()
         ended_ns = [begun_ns] * len(ops)
@@ -149,7 +151,7 @@ class Caller:
 
 
 def history_file(folder: Path, at_ns: int) -> Path:
-    """Where the clients of a run write at this time. They have one clock, that of the machine."""
+    """Return the history file for time `at_ns`. All clients share the host's monotonic clock."""
     return folder / f"{at_ns // (PART_MINUTES * MINUTE_NS):08}.jsonl"
 
 

@@ -1,16 +1,15 @@
-"""One client of a job, as a process: it serves the requests that it is handed, one after the other,
-and verifies every byte.
+"""A workload client process, which serves assigned requests in order and verifies every byte.
 
-    stdin    {"endpoint": ..., "trace": ..., ...}      once; then, for each request:  {"serve": 17}
-             {"serve": 18, "hold": true}
+    stdin    {"endpoint": ..., "trace": ..., ...}     once
+             {"serve": 17}    {"serve": 18, "hold": true}     for each request
     stdout   {"ready": ...}    {"done": 17, "tally": {...}}    {"holding": 18, "groups": [...]}
 
-With `hold` it stops while it has its pins, so that it can be killed then; `{"go": true}` lets it go
-on. At the end of stdin it closes its session and leaves.
+With `hold`, the client waits while it holds its pins, so that the runner can kill it at that point.
+`{"go": true}` resumes it. At the end of stdin, the client closes its session and exits.
 
-A request: the operations of `find_prefix` (with pins), `load_prefix`, `store_chain` and
-`release_request`. Where the cluster says why it can't, the request goes on without the cache
-(`degraded`); what nothing explains is a `problem`.
+Each request runs the operations of `find_prefix` (with pins), `load_prefix`, `store_chain` and
+`release_request`. After a refusal, the request continues without the cache and counts as
+`degraded`. An unexpected refusal is also reported in `problems`.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ T = TypeVar("T")
 CALL_MS: Final = 8_000
 READ_MS: Final = 5_000
 AT_ONCE: Final = 32
-"""Puts of one request that are on their way together."""
+"""The most puts of one request that are in flight at once."""
 
 EXPLAINED: Final = frozenset(
     {
@@ -62,15 +61,15 @@ EXPLAINED: Final = frozenset(
         "NotSealed",
     }
 )
-"""Refusals that faults, moves and want of room account for. Any other is a problem of the run."""
+"""Refusals that faults, moves or a full cache can cause. Any other refusal fails the run."""
 
 
 @define(frozen=True)
 class ClientJob:
-    """What a client is told at its start.
+    """The settings that a worker process receives at startup.
 
-    `trace` "": the built-in generator, from `seed`. `soak`: with the default times, and with disks
-    that may be full. `history`: as for `Caller`.
+    If `trace` is "", requests are generated from `seed`. `soak` selects the default timeouts and
+    tolerates full disks. `history` is passed to `Caller`.
     """
 
     endpoint: str
@@ -96,12 +95,12 @@ class ClientJob:
 
     @property
     def explained(self) -> frozenset[str]:
-        """Refusals that are no problem of the run."""
+        """The refusals that do not fail the run."""
         return EXPLAINED | {"NotStored"} if self.soak else EXPLAINED
 
 
 class ReplayingClient:
-    """See the module."""
+    """A client that replays trace requests, verifies the data and keeps statistics."""
 
     def __init__(self, job: ClientJob, requests: Sequence[TraceRequest], caller: Caller) -> None:
         self.job = job
@@ -113,13 +112,11 @@ class ReplayingClient:
         self._noted = {"retries": 0, "stale_routes": 0}
         self._degraded = False
 
-    # ---- one request
-
     def serve(self, index: int) -> Iterator[list[str]]:
-        """Serve request `index`.
+        """Serve request `index`, yielding its pinned group IDs (hex) before the release.
 
-        Yields once, before it lets go: the groups (hex) on which it has pins. After the last one
-        they begin anew, for another revision of the model: none of these groups was there before.
+        After the last request, the trace repeats under a new model revision, so that all of its
+        groups are new.
         """
         over, place = divmod(index, len(self.requests))
         request, name, tally = self.requests[place], f"r{index}", self.tally
@@ -150,10 +147,8 @@ class ReplayingClient:
             )
         return run
 
-    # ---- reading
-
     def _read(self, run: Sequence[Route]) -> None:
-        """The operations of `load_prefix`."""
+        """Read and verify a pinned prefix with the operations of `load_prefix`."""
         loads = [load.op for load in chains.loads([route.group for route in run], None)]
         for route, outcome in zip(run, self._many("get", loads, READ_MS), strict=True):
             if not route.address:  # restored from the shared store
@@ -161,7 +156,7 @@ class ReplayingClient:
             self._degraded |= not self._verify(route.group, route.blocks, outcome)
 
     def _verify(self, group: GroupId, blocks: int, outcome: Outcome) -> bool:
-        """Every byte of every block. False where the cluster did not give them."""
+        """Verify every byte of a read's blocks. Return False if the read returned no data."""
         got = outcome.value
         if not isinstance(got, GotGroup):
             return False
@@ -179,12 +174,10 @@ class ReplayingClient:
                 self.problems.append(f"BYTES-1: wrong bytes: {what}")
         return True
 
-    # ---- writing
-
     def _put(self, missing: Sequence[generator.Member], name: str) -> list[GroupId]:
-        """Put groups from the front until one fails: those behind it would be of no use.
+        """Put groups in order, and return the stored ones, which are pinned.
 
-        Gives those that were put, pinned.
+        Stop after a batch with a failure, because the later groups would be unusable.
         """
         written: list[GroupId] = []
         for batch in batches(missing):
@@ -198,10 +191,8 @@ class ReplayingClient:
                 break
         return written
 
-    # ---- calls
-
     def account(self) -> dict[str, Any]:
-        """What it did since the last account, for the runner; the history of it is in its file."""
+        """Flush the history, and return and reset the statistics and problems for the runner."""
         self.caller.write_down()
         told = {"tally": self.tally.to_plain(), "problems": self.problems}
         self.tally, self.problems = Tally(), []
@@ -228,11 +219,8 @@ def batches(items: Iterable[T], size: int = AT_ONCE) -> Iterator[list[T]]:
         yield batch
 
 
-# ---- the process
-
-
 def main() -> int:
-    """Read the job, serve until the lines end, close the session."""
+    """Read the options, serve requests until stdin closes, and close the session."""
     said = lines()
     job = ClientJob(**next(said))
     requests = load_requests(job.trace, job.seed, job.requests)

@@ -1,13 +1,15 @@
-"""The main job: a cluster of processes under clients, moves and faults, and a judgement at the end.
+"""The demo workload: a cluster of processes under load, moves and faults, with a final audit.
 
-    options = JobOptions("demo", seed=7, requests=600)
-    report = JobRun(options, say=print).run()            # report.ok, report.to_json(), report.to_html()
+    options = WorkloadOptions("demo", seed=7, requests=600)
+    report = WorkloadRun(options, log=print).run()  # report.ok, .to_json(), .to_html()
 
-Directory on LMDB, three nodes with DRAM and SSD tiers, a shared store, client processes that replay
-a trace in closed loop and verify every byte, a mover, four faults (`faults`). Memory is smaller
-than what the trace touches, so groups are demoted, spilled to the store and evicted. `faults=False`
-is `pinfold replay`; `soak` goes on for as long as it is told. Everything runs on loopback and in
-one folder.
+The cluster has a directory on LMDB, three nodes with DRAM and SSD tiers, and a shared store. Client
+processes replay a trace in a closed loop and verify every byte, a mover migrates groups, and
+`faults.py` injects four faults. The trace exceeds the cluster's memory, so groups are demoted,
+spilled to the shared store and evicted.
+
+`pinfold replay` is this workload with `faults=False`, and `soak` extends it to any duration.
+Everything runs on loopback and in one folder.
 """
 
 from __future__ import annotations
@@ -46,17 +48,19 @@ STORE: Final = "shared"
 SAMPLES: Final = 200
 QUIET_S: Final = 30.0
 STUCK_S: Final = 90.0
-"""Without any request done for so long, the run has failed."""
+"""The run fails if no request completes for this long."""
 NODE_SLOTS_MIN: Final = 32
 
 
 @define(frozen=True)
 class JobOptions:
-    """`capacity`: slots of one block over all nodes; 0: a third of what the trace touches; None:
-    room for everything.
+    """The options of a workload.
 
-    `keep`: leave the folder where it is. `trace` "": the built-in generator. `minutes`: of a soak,
-    which does not count requests.
+    - `trace`: the trace file, or "" for the built-in generator.
+    - `capacity`: the nodes' total capacity in blocks. 0 means a third of the trace's distinct
+      blocks, and None means enough for all of them.
+    - `keep`: whether to keep the cluster's folder after the run.
+    - `minutes`: the duration of a soak test, which is not limited by `requests`.
     """
 
     job: str
@@ -75,7 +79,7 @@ class JobOptions:
 
 @define(frozen=True)
 class Room:
-    """Slots per node, by tier, and of the store."""
+    """The capacity in blocks of each node's tiers and of the shared store."""
 
     dram: int
     ssd: int
@@ -83,8 +87,11 @@ class Room:
 
     @classmethod
     def for_capacity(cls, capacity: int, group_blocks: int) -> Room:
-        """A third of a node is DRAM, the rest SSD; what a node keeps back for its own moves is
-        added to it (rule 11). The store is half as large as the nodes together.
+        """Split a total capacity among the nodes' tiers and the shared store.
+
+        A third of a node is DRAM and the remainder is SSD. DRAM also gets the space that a node
+        reserves for its own moves (see Capacity in protocol.md). The shared store is half as large
+        as all nodes together.
         """
         node = max(capacity // len(NODES), NODE_SLOTS_MIN, 4 * group_blocks)
         return cls(
@@ -95,11 +102,12 @@ class Room:
 
 
 def room_of_a_block(block_bytes: int) -> int:
+    """Return the bytes that one block occupies, rounded up to whole slots."""
     return slots_of((block_bytes,)) * SLOT_BYTES
 
 
 def settings(options: JobOptions, room: Room) -> dict[str, str]:
-    """The cluster's configuration: short leases, so that faults are over in seconds."""
+    """Return the cluster's settings, with short leases so that recovery takes seconds."""
     size = room_of_a_block(options.block_bytes)
     return {
         "node.dram": show_size(room.dram * size),
@@ -118,11 +126,11 @@ def settings(options: JobOptions, room: Room) -> dict[str, str]:
 
 
 class JobRun:
-    """One run. `say` takes sentences about its progress."""
+    """One run of a workload. `log` receives progress messages."""
 
     cluster_type: type[LocalCluster] = LocalCluster
     quiet_s = QUIET_S
-    """How long the clients may take to leave, and then the cluster to come to rest."""
+    """The time limit for the clients to exit, and then again for the cluster to quiesce."""
 
     def __init__(self, options: JobOptions, say: Callable[[str], None]) -> None:
         self.options = options
@@ -140,11 +148,10 @@ class JobRun:
         self._begun = self._moved_at = time.monotonic()
 
     def run(self) -> Report:
-        """Everything, from the first process to the report. Raises WorldError when the cluster
-        can't be started.
+        """Start the cluster, run the workload, audit the result and return the report.
 
-        Anything that goes wrong after that is in the report; then the cluster's folder is kept, so
-        that one can see why.
+        Raises WorldError if the cluster cannot start. Any later failure goes into the report, and
+        the cluster's folder is then kept for diagnosis.
         """
         with ExitStack() as stack:
             self.data = Path(tempfile.mkdtemp(prefix="pinfold-"))
@@ -163,7 +170,7 @@ class JobRun:
         return self.report
 
     def _prepare(self) -> ClusterOptions:
-        """The cluster that is wanted. The report has its settings."""
+        """Return the options for the cluster, and record its settings in the report."""
         options, blocks, capacity = (
             self.options,
             distinct_blocks(self.requests),
@@ -205,8 +212,6 @@ class JobRun:
         else:
             shutil.rmtree(self.data, ignore_errors=True)
 
-    # ---- the work
-
     def _work(self, cluster: LocalCluster) -> None:
         options, team, watch = self.options, Team(), Watch(cluster.endpoint)
         faults = self._faults(cluster, watch, team)
@@ -242,7 +247,7 @@ class JobRun:
         )
 
     def _share_done(self) -> float:
-        """How far the run has come: 1 at its end."""
+        """Return the completed fraction of the run, which reaches 1 at its end."""
         return self._done / len(self.requests)
 
     def _client_job(self, cluster: LocalCluster, name: str, place: int) -> ClientJob:
@@ -287,9 +292,7 @@ class JobRun:
                 self._take(worker, line)
 
     def _hand_out(self, team: Team, faults: Faults) -> None:
-        """Give a request to each client that has none, up to the limit in the plan of the
-        faults.
-        """
+        """Assign a request to each idle client, up to the fault schedule's current limit."""
         limit = faults.plan.limit(faults.over) if self.options.faults else None
         for worker in team.workers:
             if worker.task or not worker.ready or worker.serving is not None or not self._todo:
@@ -325,7 +328,7 @@ class JobRun:
                 self._look(cluster, team, watch)
 
     def _look(self, cluster: LocalCluster, team: Team, watch: Watch) -> None:
-        """Take a sample when it is time for one; tell the progress now and then."""
+        """Take a sample if one is due, and log the progress at every tenth of the run."""
         share, samples, tally = self._share_done(), self.report.samples, self.report.tally
         if int(share * SAMPLES) <= len(samples):
             return
@@ -338,7 +341,7 @@ class JobRun:
             self._say(f"{share:.0%}: {self._done} requests, hit rate {tally.hit_rate:.3f}")
 
     def _take(self, worker: Worker, line: dict[str, Any] | None) -> None:
-        """What a worker says of itself."""
+        """Merge a worker's message into the report. None means that the worker exited."""
         if line is None:
             code = worker.process.wait(QUIET_S)
             if code != 0:
@@ -351,6 +354,7 @@ class JobRun:
             worker.serving = None
 
     def _look_for_the_dead(self, cluster: LocalCluster, known: str = "") -> None:
+        """Raise WorldError if a server other than `expected_down` exited, or if the run stalled."""
         for member in [member for member in cluster.ended() if member.name != known]:
             raise WorldError(
                 f"{member.name} exited unexpectedly with code {member.exit_code}: "
@@ -362,11 +366,10 @@ class JobRun:
                 "completed"
             )
 
-    # ---- the client that dies
-
     def _kill_holder(self) -> Held | None:
-        """Called by the faults' thread: ask for a client with pins in hand, and wait until it has
-        been killed. None when the run ends before.
+        """Have the main thread kill a client that holds pins, and wait for the kill.
+
+        Called from the fault thread. Return None if the run ends first.
         """
         self._wanted.put(None)
         while not self._progress.stopped:
@@ -375,7 +378,10 @@ class JobRun:
         return None
 
     def _held(self, team: Team, worker: Worker, groups: list[str], cluster: LocalCluster) -> None:
-        """A client stands with its pins. One without any goes on, and another is asked."""
+        """Kill and replace a client that is waiting with pins.
+
+        A client without pins is resumed instead, and another one is asked to wait.
+        """
         self._holder_wanted = False
         if not groups:
             worker.tell({"go": True})
@@ -390,8 +396,6 @@ class JobRun:
         )
         self._start_client(team, cluster, place)
 
-    # ---- the end
-
     def _count(self, watch: Watch, faults: Faults) -> None:
         report, counters = self.report, watch.counters()
         report.evictions = counters.get("evictions", 0)
@@ -402,7 +406,7 @@ class JobRun:
         report.kills, report.pauses = faults.kills, faults.pauses
 
     def _settle(self, cluster: LocalCluster) -> None:
-        """Wait until nothing is under way any more (LIVE-1). What still is, is a problem."""
+        """Wait until the cluster is quiescent, and report a violation on timeout (LIVE-1)."""
         stores = {STORE: self.data / "stores" / STORE}
         until = time.monotonic() + self.quiet_s
         left = ["no status was received"]
@@ -417,9 +421,7 @@ class JobRun:
             )
 
     def _judge(self, cluster: LocalCluster) -> None:
-        """Stop the directory, so that nothing changes, and audit what it has stored against what
-        the nodes have.
-        """
+        """Stop the directory to freeze its records, then audit them against the nodes."""
         code = cluster.terminate(DIRECTORY)
         if code != 0:
             self._violated(

@@ -1,8 +1,7 @@
-"""`pinfold replay --embedded`: a trace against the machines in one process, one client, in file
-order.
+"""`pinfold replay --embedded`: a trace replayed in file order, by one client, in one process.
 
-What is counted depends on the machines and the policy alone (virtual time, no threads, no sockets),
-so it equals an independent model of the same policy to the block
+The run uses virtual time and no threads or sockets, so its counts depend only on the state machines
+and the policy. They exactly match an independent model of the same policy
 (`tests/support/reference_cache.py`).
 """
 
@@ -31,13 +30,14 @@ from pinfold.workloads.trace import TraceRequest
 
 CLIENT = Peer("client/replay")
 PUT_MS = 60
-"""How long a put may try to find room (virtual time): a few retries, each after an eviction."""
+"""The virtual time that a put may wait for free space: a few retries, each after an eviction."""
 
 
 @define(frozen=True)
 class EmbeddedJob:
-    """`capacity` in slots of one block; None: room for every block of the trace, so nothing is ever
-    evicted.
+    """The options of an embedded replay.
+
+    `capacity` is in blocks. None means enough for the whole trace, so that nothing is evicted.
     """
 
     group_blocks: int = 4
@@ -52,7 +52,7 @@ class EmbeddedJob:
 
 
 class EmbeddedRun:
-    """One replay. `progress(requests done)` is called now and then."""
+    """One embedded replay. `progress` periodically receives the number of finished requests."""
 
     SAMPLES = 200
 
@@ -76,8 +76,8 @@ class EmbeddedRun:
             check_all_every=job.check_every,
             housekeeping_items=slots,
         )
-        # Relief in one bite: with a request between two of them, a few more groups go than by the
-        # reference.
+        # Evict in a single batch. A request between two batches would cause slightly more evictions
+        # than in the reference model.
         self.cluster = EmbeddedCluster(
             EmbeddedConfig(
                 tiers=((Tier.DRAM, slots * each),),
@@ -99,7 +99,7 @@ class EmbeddedRun:
         self.skipped = 0
 
     def run(self) -> Report:
-        """Serve every request; then all holds must be gone and every invariant hold."""
+        """Serve every request, then check all invariants and that no hold remains."""
         begun = perf_counter()
         every = max(1, len(self.requests) // self.SAMPLES)
         for number, request in enumerate(self.requests):
@@ -111,8 +111,6 @@ class EmbeddedRun:
         self.report.seconds = perf_counter() - begun
         self._finish()
         return self.report
-
-    # ---- one request
 
     def _serve(self, number: int, request: TraceRequest) -> None:
         tally, name = self.report.tally, f"r{number}"
@@ -149,7 +147,7 @@ class EmbeddedRun:
         return isinstance(self._call("put", put, PUT_MS), PutDone)
 
     def _call(self, operation: str, op: Any, timeout_ms: int = 60_000) -> Any:
-        """One call; its value, or the refusal that it met (counted)."""
+        """Make one call, and return its value or its refusal. Refusals are counted."""
         begun = perf_counter_ns()
         outcome = self.cluster.call(CLIENT, op, timeout_ms)
         self.report.tally.record(operation, perf_counter_ns() - begun)
@@ -158,8 +156,6 @@ class EmbeddedRun:
             return outcome.refusal
         assert isinstance(outcome, Done)
         return outcome.value
-
-    # ---- figures
 
     def _sample(self) -> None:
         tally = self.report.tally
@@ -195,9 +191,7 @@ class EmbeddedRun:
         }
 
     def digest(self) -> str:
-        """Of all that the directory knows for a fact, and of what was counted: equal for equal runs
-        (DET-1).
-        """
+        """Return a digest of the directory's records and the counters, to compare runs (DET-1)."""
         state, tally = self.cluster.state, self.report.tally
         found = blake2b(digest_size=16)
         for group in state.groups.values():

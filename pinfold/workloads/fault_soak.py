@@ -1,8 +1,7 @@
-"""`soak --faults`: injects the chaos kit's faults one at a time into a full cache with access keys,
-and checks service.
+"""`soak --faults`: checks availability while `ChaosCluster` injects one fault at a time.
 
-fault-free baseline -> inject -> two leases -> measure -> `pinfold status` -> heal -> audit the
-holds
+The cache is full and uses access keys. Each round measures a fault-free baseline, injects a fault,
+waits two leases, measures again, runs `pinfold status`, heals the fault and audits the holds.
 """
 
 from __future__ import annotations
@@ -43,23 +42,27 @@ EXPIRED: Final = "held by a session that was cut off for longer than its lease"
 
 
 class Scenario(NamedTuple):
-    """`where` and `sick` may name the nodes `{a}` and `{b}`, which are drawn at random."""
+    """A fault to inject, and the service that is expected during it.
+
+    `location` and `faulty` may contain `{a}` and `{b}`, which stand for two random nodes.
+    """
 
     where: str
     inject: Callable[[ChaosCluster, str, str], object]
     sick: str = "{a}"
     excused: bool = True
-    """Whether calls that need the sick part may fail."""
+    """Whether calls that depend on the faulty component may fail."""
     detectable: bool = True
-    """Whether `status` must name the sick part."""
+    """Whether `status` must name the faulty component."""
 
 
 def _kill_with_slow_dns(cluster: ChaosCluster, node: str, _other: str) -> None:
     cluster.slow_dns(node, ms=5_000)
-    cluster.kill(node)  # its peers now look it up again and again
+    cluster.kill(node)  # the node's peers now resolve its address repeatedly
 
 
 def _both(inject: Callable[[ChaosCluster, str], object]) -> list[Scenario]:
+    """Return two scenarios that apply `inject`: one to a node and one to the directory."""
     return [
         Scenario("{a}", lambda c, a, _: inject(c, a)),
         Scenario(DIRECTORY, lambda c, *_: inject(c, DIRECTORY), DIRECTORY),
@@ -94,7 +97,7 @@ SCENARIOS: Final[dict[str, list[Scenario]]] = {
 
 
 def parse_kinds(text: str) -> list[str]:
-    """Fault kinds from a comma-separated list or `all`. Raises ValueError."""
+    """Parse a comma-separated list of fault kinds, or `all`. Raises ValueError."""
     kinds = [kind.strip().lower().replace("_", "-") for kind in text.split(",")]
     for kind in kinds:
         if kind not in ("all", *SCENARIOS):
@@ -105,7 +108,7 @@ def parse_kinds(text: str) -> list[str]:
 
 
 class FaultSoak(SoakRun):
-    """Runs each scenario of `kinds` at least once, then repeats them until the time is up."""
+    """A soak test that runs each scenario of `kinds` once, then repeats them until time is up."""
 
     cluster_type = ChaosCluster
 
@@ -218,7 +221,7 @@ class FaultSoak(SoakRun):
 
 
 def _unhealthy(cluster: ChaosCluster) -> list[str]:
-    """The parts that `pinfold status` names, run on the client's side of the faults."""
+    """Return the components that `pinfold status` reports as unhealthy from the client's side."""
     command = [
         sys.executable,
         "-P",

@@ -1,17 +1,14 @@
-"""The faults of a demo: what dies or stands still, when, and how long it takes until all is well
-again. (`soak` has more.)
+"""The demo's four faults, their schedule and their recovery times. `soak` adds more faults.
 
-Each has its place in the progress of the run, drawn from the seed, so that a run can be repeated.
-Requests go on while a fault lasts, up to the place of the next one: `Plan.limit` says how far.
+The seed selects the request count at which each fault starts, so a run can be repeated. During a
+fault, requests continue up to the start of the next one (see `FaultSchedule.request_limit`).
 
-    node        SIGKILL; it returns when some requests more are done         until it is registered
-                and ready again
-    directory   SIGKILL; it returns at once                                  until it answers a
-                durable command in its new term
-    client      SIGKILL while it holds pins                                  until its holds are
-                gone
-    pause       SIGSTOP of a node past its lease, then SIGCONT               until it is registered
-                and ready again
+    Fault       Injection                               Recovered when
+    node        SIGKILL, restart some requests later    the node is registered and ready
+    directory   SIGKILL, immediate restart              the new term commits a command
+    client      SIGKILL while holding pins              the client's holds have expired
+    pause       SIGSTOP of a node past its lease,       the node is registered and ready
+                then SIGCONT
 """
 
 from __future__ import annotations
@@ -38,7 +35,7 @@ from pinfold.workloads.report import Fault
 from pinfold.workloads.status_poller import Watch, line_of
 
 Step = Callable[[], float]
-"""Does one fault, waits until all is well again, and tells how many seconds that took."""
+"""A function that injects one fault, waits for recovery and returns the elapsed seconds."""
 NAMES: Final = ("node", "directory", "client", "pause")
 RECOVER_S: Final = 30.0
 LOOK_S: Final = 0.02
@@ -46,9 +43,7 @@ LOOK_S: Final = 0.02
 
 @define
 class Held:
-    """A client that stands with pins in hand: the name of its session, and some groups that it has
-    pinned.
-    """
+    """A client that holds pins: its session name and some of its pinned groups."""
 
     session: str
     groups: tuple[GroupId, ...]
@@ -56,9 +51,9 @@ class Held:
 
 @define
 class Plan:
-    """Which fault when: `places[i]` requests must be done before fault `i` begins.
+    """The schedule of faults: fault `i` starts once `start_counts[i]` requests are done.
 
-    `victims`: nodes for `node` and `pause`.
+    `victims` are the target nodes of the faults `node` and `pause`.
     """
 
     places: tuple[int, ...] = ()
@@ -66,7 +61,7 @@ class Plan:
 
     @classmethod
     def draw(cls, seed: int, requests: int, nodes: tuple[str, ...]) -> Plan:
-        """Four places, a fifth of the run apart and shifted by the seed; two different nodes."""
+        """Choose two distinct victims and four jittered starts, a fifth of the run apart."""
         draw = Draw(seed ^ 0xFA017)
         each = requests / (len(NAMES) + 1)
         places = tuple(
@@ -78,14 +73,14 @@ class Plan:
         return cls(places, (nodes[first], nodes[second]))
 
     def limit(self, over: int) -> int | None:
-        """How many requests may be handed out when `over` faults are over; None: all."""
+        """Return how many requests may be assigned after `completed` faults; None: all of them."""
         following = over + 1
         return self.places[following] if following < len(self.places) else None
 
 
 @define
 class Progress:
-    """Requests done, for threads that wait for it."""
+    """A count of finished requests that other threads can wait on."""
 
     done: int = 0
     stopped: bool = False
@@ -97,22 +92,22 @@ class Progress:
             self.condition.notify_all()
 
     def stop(self) -> None:
-        """Nobody needs to wait any more."""
+        """End the run and wake all waiting threads."""
         with self.condition:
             self.stopped = True
             self.condition.notify_all()
 
     def wait_for(self, done: int) -> bool:
-        """Until so many are done; False when the run has ended before."""
+        """Wait until `done` requests have finished. Return False if the run ends first."""
         with self.condition:
             self.condition.wait_for(lambda: self.done >= done or self.stopped)
             return not self.stopped
 
 
 class Faults:
-    """Runs the plan in a thread of its own.
+    """A background thread that injects the scheduled faults.
 
-    `kill_holder` asks the runner to kill a client that holds pins, its child.
+    `kill_holder` asks the runner to kill one of its client processes that holds pins.
     """
 
     def __init__(
@@ -134,7 +129,7 @@ class Faults:
         self.pauses = 0
         self.found: list[Fault] = []
         self.down = ""
-        """The process that we have killed: its end is no failure of the run."""
+        """The server that was stopped on purpose, whose exit does not fail the run; "": none."""
         self._kill_holder = kill_holder
         self._say = say
         self._executor = ThreadPoolExecutor(1, "faults")
@@ -144,24 +139,22 @@ class Faults:
         self._end = self._executor.submit(self._run)
 
     def check(self) -> None:
-        """Raise what has gone wrong, if anything has."""
+        """Raise the fault thread's exception, if it has failed."""
         if self._end is not None and self._end.done():
             self._end.result()
 
     def abandon(self) -> None:
-        """End the thread, wherever it is."""
+        """Stop the fault thread, even in the middle of a fault."""
         self.progress.stop()
         self._executor.shutdown()
 
     @property
     def finished(self) -> bool:
-        """Whether no more will come."""
+        """Whether no further fault will be injected."""
         return self._end is None or self._end.done()
 
-    # ---- the plan
-
     def _due(self) -> Iterator[tuple[str, Step]]:
-        """Each fault when its place has come, until the run ends."""
+        """Yield each fault when its request count is reached, until the run ends."""
         places, (first, second) = self.plan.places, self.plan.victims
         more = max(1, (places[1] - places[0]) // 4)
         steps = (
@@ -184,9 +177,7 @@ class Faults:
             self._say(f"{name}: recovered after {fault.recovery_s:.2f} s")
 
     def _node(self, name: str, more: int) -> float:
-        """A node dies with its memory, and comes back with its disk when so many requests more are
-        done.
-        """
+        """Kill a node, which loses its memory, and restart it from disk after `down_requests`."""
         self._say(f"killing node {name} after {self.progress.done} requests")
         before = self._incarnation(name)
         begun = time.monotonic()
@@ -198,7 +189,7 @@ class Faults:
         return time.monotonic() - begun
 
     def _directory(self) -> float:
-        """The directory dies and comes back. Its counters die with it, so they are read first."""
+        """Kill and restart the directory. Its counters are not durable, so read them first."""
         self._say(f"killing the directory after {self.progress.done} requests")
         self.watch.look()
         begun = time.monotonic()
@@ -208,7 +199,7 @@ class Faults:
         return time.monotonic() - begun
 
     def _client(self) -> float:
-        """A client dies with pins in hand: they go when its lease is over."""
+        """Kill a client that holds pins, and wait until its lease expiry releases them."""
         held = self._kill_holder()
         if held is None:
             raise WorldError("the run ended before a client with pins could be killed")
@@ -235,9 +226,7 @@ class Faults:
         )
 
     def _pause(self, name: str) -> float:
-        """A node stands still until the directory has given up on it, and then goes on as if
-        nothing had been.
-        """
+        """Pause a node until its lease expires, then resume it and wait until it has rejoined."""
         self._say(f"pausing node {name} after {self.progress.done} requests")
         self.pauses += 1
         before = self._incarnation(name)
@@ -257,10 +246,8 @@ class Faults:
         self.cluster.restart(name)
         self.down = ""
 
-    # ---- waiting
-
     def _incarnation(self, name: str) -> int:
-        """The last that the directory gave it, as far as known."""
+        """Return the node's incarnation from the latest status, or 0 if it is unknown."""
         line = line_of(self.watch.latest, name) if self.watch.latest is not None else None
         return 0 if line is None else line.incarnation
 
@@ -272,7 +259,7 @@ class Faults:
         self.watch.wait_for(f"the lease of node {name} has expired", has_lapsed, RECOVER_S)
 
     def _await_first_words(self) -> None:
-        """Until the directory takes a command, and has it on disk."""
+        """Wait until the directory accepts a command and commits it durably."""
         with Caller(self.cluster.endpoint, "first-words") as caller:
             outcome = caller.call(Do(ReleaseRequest("none")), int(RECOVER_S * 1_000))
             if outcome.refusal is not None:

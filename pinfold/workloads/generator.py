@@ -1,8 +1,7 @@
-"""What a run does: a seeded generator of traces, how a request's blocks become groups, and the
-bytes of each block.
+"""A seeded trace generator, the mapping of request blocks to groups, and each block's payload.
 
-Everything here is a function of its arguments. Numbers come from splitmix64 and integer arithmetic
-alone, so that a seed means the same workload on every machine, Python and hash seed (DET-1).
+All results depend only on the arguments. Random numbers use only splitmix64 and integer arithmetic,
+so a seed gives the same workload on every host, Python version and hash seed (DET-1).
 """
 
 from __future__ import annotations
@@ -21,29 +20,27 @@ from pinfold.core.ids import GroupId, Key, Layout, group_id
 from pinfold.core.prng import GAMMA, splitmix64
 from pinfold.workloads.trace import BLOCK_TOKENS, TraceRequest
 
-# ---- requests
-
 
 class Draw:
-    """A stream of numbers from a seed: splitmix64 over a counter."""
+    """A seeded random number generator: splitmix64 applied to a counter."""
 
     def __init__(self, seed: int) -> None:
         self._state = splitmix64(seed)
 
     def below(self, bound: int) -> int:
-        """A number in `range(bound)`, `bound` > 0.
+        """Return a random integer in `range(bound)`, for a positive `bound`.
 
-        Biased by less than `bound / 2**64`, which no run can see.
+        The bias is below `bound / 2**64`, which is negligible.
         """
         self._state += GAMMA
         return splitmix64(self._state) * bound >> 64
 
     def between(self, low: int, high: int) -> int:
-        """A number from `low` to `high`, both included."""
+        """Return a random integer from `low` to `high`, inclusive."""
         return low + self.below(high - low + 1)
 
     def skewed(self, low: int, high: int) -> int:
-        """As `between`, but small ones are likelier: the smaller of two draws."""
+        """Return the smaller of two draws from `between`, which favors low values."""
         return min(self.between(low, high), self.between(low, high))
 
 
@@ -56,12 +53,11 @@ def _at_least_one(instance: object, attribute: object, value: int) -> None:
 
 @define(frozen=True)
 class Shape:
-    """What the built-in workload is like: conversations that begin with one of a few system prompts
-    and grow.
+    """The parameters of the built-in workload: growing conversations with shared system prompts.
 
-    `sessions` are open at a time; one that reaches `turns_max` turns or `context_max` tokens ends,
-    and a new one takes its place. Lengths in tokens, drawn with a leaning to the small.
-    `gap_ms_max` is the most between two requests.
+    `sessions` conversations are open at a time. One that reaches `turns_max` turns or `context_max`
+    tokens is replaced by a new one. Lengths are in tokens, and random lengths are skewed toward
+    small values. `gap_ms_max` is the longest time between two requests.
     """
 
     sessions: int = field(default=24, validator=_at_least_one)
@@ -76,7 +72,7 @@ class Shape:
 
 @define
 class _Session:
-    """`ids` name the full blocks of the `tokens` of context so far."""
+    """An open conversation. `ids` identifies the full blocks of its `tokens` tokens of context."""
 
     ids: list[int]
     tokens: int
@@ -84,16 +80,15 @@ class _Session:
 
 
 def generate(seed: int, requests: int, shape: Shape | None = None) -> Iterator[TraceRequest]:
-    """`requests` requests in the shape of real conversations: each turn repeats the whole context
-    before it.
+    """Yield `requests` conversation requests, each of which repeats its whole earlier context.
 
-    A block gets its id when it is full; the last block of a prompt, if not full, has an id of its
-    own that no later prompt repeats, as in real traces. Ids rise in order of first appearance.
+    A block gets its ID once it is full. As in real traces, a prompt's partial last block has a
+    unique ID that no later prompt repeats. IDs increase in order of first appearance.
     """
     shape = shape or Shape()
     draw = Draw(seed)
     ids = _Ids()
-    # System prompts are named when first used, so that ids rise through the trace.
+    # System prompts get their block IDs on first use, so that IDs increase through the trace.
     prompts: list[tuple[int, list[int]]] = [
         (draw.between(1, shape.system_tokens_max), []) for _ in range(shape.system_prompts)
     ]
@@ -120,7 +115,7 @@ def generate(seed: int, requests: int, shape: Shape | None = None) -> Iterator[T
 
 
 class _Ids:
-    """Gives each block its id, counting up."""
+    """An allocator of increasing block IDs."""
 
     def __init__(self) -> None:
         self._next = 0
@@ -130,18 +125,15 @@ class _Ids:
         return self._next - 1
 
     def fill(self, named: list[int], tokens: int) -> None:
-        """Name the full blocks of `tokens` that have no name yet."""
+        """Extend `ids` with a new ID for each full block of `tokens` that has none yet."""
         named.extend(self.new() for _ in range(tokens // BLOCK_TOKENS - len(named)))
-
-
-# ---- groups
 
 
 @define(frozen=True)
 class Chunk:
-    """A run of consecutive blocks of one request that will be one group.
+    """Consecutive blocks of one request that form one group.
 
-    `first` is the place of its first block.
+    `first` is the index of the first block within the request.
     """
 
     hash_ids: tuple[int, ...]
@@ -153,15 +145,14 @@ class Chunk:
 
     @property
     def prefix(self) -> tuple[int, int]:
-        """`(last hash id, number of blocks)`: what it is known by, since the last id says all
-        before it too.
-        """
+        """The chunk's identity: (last hash ID, block count). That ID covers the whole prefix."""
         return (self.hash_ids[-1], len(self.hash_ids))
 
 
 def chunks(hash_ids: tuple[int, ...], group_blocks: int) -> list[Chunk]:
-    """Groups of `group_blocks` consecutive blocks from the front; the tail, if shorter, is its own
-    group. In order, so the parent of each is the one before it.
+    """Split a request into chunks of `group_blocks` blocks, with a shorter last one if needed.
+
+    The chunks are in order, so each one's parent is its predecessor.
     """
     if group_blocks < 1:
         raise ValueError(f"a group has at least one block, got {group_blocks}")
@@ -173,9 +164,7 @@ def chunks(hash_ids: tuple[int, ...], group_blocks: int) -> list[Chunk]:
 
 @define(frozen=True)
 class Family:
-    """What all groups of a run have in common: whose they are, of which model, in blocks of which
-    size.
-    """
+    """The tenant, model and block size that all groups of a run share."""
 
     tenant: str = "demo"
     model: str = "trace"
@@ -183,8 +172,9 @@ class Family:
     block_bytes: int = 4_096
 
     def key(self, chunk: Chunk, root: str = "") -> Key:
-        """The key of a group: its prefix is the last hash id in decimal, its token range that of
-        its blocks. `root` is the prefix of the first group of its chain.
+        """Build a chunk's cache key from its last hash ID (in decimal) and its token range.
+
+        `root` is the prefix of the first group in the chunk's chain.
         """
         last, blocks = chunk.prefix
         tokens = (chunk.first * BLOCK_TOKENS, (chunk.first + blocks) * BLOCK_TOKENS)
@@ -202,9 +192,9 @@ class Family:
 
 @define(frozen=True)
 class Member:
-    """A group of a request, with all that a `Spec` needs of it.
+    """One group of a request's prompt, with the fields that a `Spec` needs.
 
-    `sizes` are bytes per block. `parent` None: the root of its chain.
+    `sizes` gives the bytes of each block. `parent` is None for the root of a chain.
     """
 
     group: GroupId
@@ -215,7 +205,7 @@ class Member:
 
 
 def members(request: TraceRequest, group_blocks: int, family: Family) -> list[Member]:
-    """The groups of a request's prompt, from the front."""
+    """Return the groups of a request's prompt, in prefix order."""
     found: list[Member] = []
     parent: GroupId | None = None
     for chunk in chunks(request.hash_ids, group_blocks):
@@ -229,9 +219,9 @@ def members(request: TraceRequest, group_blocks: int, family: Family) -> list[Me
 
 
 def puts(chain: Sequence[Member], *, with_bytes: bool = True, **options: Any) -> list[PutGroup]:
-    """The operations of `store_chain` for these chunks.
+    """Build the put operations that `store_chain` would issue for these groups.
 
-    Without bytes, the hash IDs stand in for checksums.
+    If `with_bytes` is False, the hash IDs stand in for checksums.
     """
     groups = [
         (
@@ -258,8 +248,9 @@ def puts(chain: Sequence[Member], *, with_bytes: bool = True, **options: Any) ->
 
 
 def find_prefix(chain: Sequence[Member], request: str, call: Callable[[Op], Any]) -> list[Route]:
-    """Run the operations of `find_prefix` through `call`, and return the routes of the pinned
-    prefix. A refusal ends it.
+    """Run the operations of `find_prefix` through `call`, and return the pinned prefix's routes.
+
+    A refusal ends the prefix.
     """
     routes: chains.Routes = []
     for lookup in chains.lookups([one.group for one in chain], request, True):
@@ -270,19 +261,17 @@ def find_prefix(chain: Sequence[Member], request: str, call: Callable[[Op], Any]
     return list(filter(None, routes[: chains.prefix_length(routes)]))
 
 
-# ---- bytes
-
 _PIECE_BYTES = 1024
 _COUNTER_BYTES = 8
 _BODY_BYTES = _PIECE_BYTES - _COUNTER_BYTES
 
 
 def payload(group: GroupId, block: int, block_bytes: int) -> bytes:
-    """The `block_bytes` bytes of one block, keyed by its group's id and its place in the group.
+    """Return the `block_bytes` bytes of one block, derived from its group ID and block index.
 
-    Pieces of a kilobyte, each the same random bytes and then a counter: another group, another
-    block, two pieces exchanged or any shift all give other bytes, at a fraction of the cost of a
-    keystream over everything.
+    Each 1 KiB piece has the same pseudorandom body, followed by a counter. A wrong group, a wrong
+    block, swapped pieces and shifted data are all detected, at a fraction of the cost of a full
+    keystream.
     """
     if block < 0 or block_bytes < 0:
         raise ValueError(f"invalid block index {block} or size {block_bytes}")
@@ -294,15 +283,13 @@ def payload(group: GroupId, block: int, block_bytes: int) -> bytes:
 
 @lru_cache(maxsize=16)
 def _counters(pieces: int) -> list[bytes]:
-    """What stands between the bodies: nothing before the first, and a counter after each."""
+    """Return the separators for joining the bodies: an empty one, then one counter per piece."""
     return [b"", *(number.to_bytes(_COUNTER_BYTES, "little") for number in range(pieces))]
 
 
 def verify(group: GroupId, block: int, block_bytes: int, data: Any) -> bool:
-    """Whether `data`, any contiguous buffer, is what `payload` gives for this block: every byte of
-    it, and no byte more.
-    """
+    """Return whether `data`, any contiguous buffer, exactly equals the block's expected payload."""
     if not isinstance(data, bytes):
-        # Comparing a memoryview goes item by item, several times the cost of this copy.
+        # A memoryview is compared item by item, which costs several times as much as this copy.
         data = bytes(memoryview(data))
     return bool(data == payload(group, block, block_bytes))

@@ -1,8 +1,7 @@
-"""Measures usable hits on a simulated cluster: the real client, directory and node state machines,
-on virtual time.
+"""Measurement of usable hits with the real client, directory and node state machines.
 
-Requests are built by the code behind `find_prefix` and `store_chain`. A chunk is one slot, and no
-bytes are kept.
+The cluster runs on virtual time. Requests are built by the code behind `find_prefix` and
+`store_chain`. A chunk takes one slot, and no data is stored.
 """
 
 from __future__ import annotations
@@ -30,8 +29,9 @@ def keys_of(chain: Chain, tenant: str = "tenant") -> list[Key]:
 
 
 class EngineCluster(EmbeddedCluster):
-    """Nodes with the given capacities in chunks, each on a host of its own name, and one engine on
-    `host`.
+    """An embedded cluster with one engine on `host`, and nodes with capacities given in chunks.
+
+    Each node runs on a host with the node's name.
     """
 
     def __init__(self, capacities: Mapping[str, int], *, host: str = "", **settings: Any) -> None:
@@ -54,9 +54,9 @@ class EngineCluster(EmbeddedCluster):
     def serve(
         self, chain: Chain, *, tenant: str = "tenant", step: int = 256, **options: Any
     ) -> int:
-        """Find a request's prefix and store the rest, `step` chunks at a time.
+        """Find a request's prefix and store the remaining chunks, `step` at a time.
 
-        Returns the usable hits.
+        Return the number of usable hits.
         """
         self.advance(1)
         keys = keys_of(chain, tenant)
@@ -81,12 +81,12 @@ class EngineCluster(EmbeddedCluster):
         replies.clear()
 
     def nodes_of(self, chain: Chain, tenant: str = "tenant") -> list[set[str]]:
-        """Where each chunk can be read. This does not count as a use."""
+        """Return the nodes with a readable copy of each chunk, without counting an access."""
         copies = [self.state.copies.get(group_id(key), ()) for key in keys_of(chain, tenant)]
         return [{copy.node for copy in each if is_readable(copy)} for each in copies]
 
     def usable(self, chain: Chain, without: str = "") -> int:
-        """The length of the readable prefix, if the node `without` were lost."""
+        """Return the length of the readable prefix, assuming that the node `without` is lost."""
         return next(
             (at for at, nodes in enumerate(self.nodes_of(chain)) if not nodes - {without}),
             len(chain),

@@ -1,13 +1,12 @@
-"""The keeper of a soak, as a process: it puts groups, holds each with a REF, and reads them again
-and again.
+"""The soak test's data-loss check: a process that puts groups, holds refs and rereads them.
 
-    stdin    {"endpoint": ..., ...}      once, a `ClientJob`; then  {"keep": 4}
-    stdout   {"ready": "keeper"}    {"kept": 4, "lost": ["5f..."], "tally": {...}, "problems":
-             [...]}
+    stdin    {"endpoint": ..., ...}     once, a `WorkerOptions`; then {"keep": 4}
+    stdout   {"ready": "keeper"}
+             {"kept": 4, "lost": ["5f..."], "tally": {...}, "problems": [...]}
 
-Nobody may evict a group that has a REF. So one that is gone has lost its bytes, and whether it may
-have is for the runner to say (`soak`). Each group is read a last time before it is let go, and all
-at the end; then they may be evicted for room.
+A group with a ref must never be evicted, so a missing group means data loss. The runner in `soak`
+decides whether the loss was allowed. Each group is read once more before its release makes it
+evictable, and all groups are read at the end.
 """
 
 from __future__ import annotations
@@ -29,27 +28,24 @@ from pinfold.workloads.trace import TraceRequest
 from pinfold.workloads.workers import lines, say
 
 PUTS: Final = 16
-"""Groups that are put, and read, for each request that the clients have done: the default caches
-are full in minutes.
-"""
+"""Groups to put and read per finished client request, which fills the default caches in minutes."""
 AT_ONCE: Final = 256
-"""Calls that are on their way together, so that many share a commit; no more groups are put in one
-turn.
-"""
+"""The most calls in flight, so that many share a commit. Also the most puts per round."""
 KEPT_MAX: Final = 3_000
-"""Groups that are held at a time; the oldest is let go for a new one."""
+"""The most groups held at a time. The oldest is released for each new one."""
 PATIENCE_S: Final = 60.0
-"""How long a group that is not gone may be unreadable: longer than any fault of a soak lasts."""
+"""How long an existing group may stay unreadable, which exceeds every soak fault's duration."""
 NEW: Final = "new"
-"""The request whose pins keep groups until they have their REF."""
+"""The request ID of the pins that protect new groups until they have a ref."""
 
 
 class Keeper(ReplayingClient):
-    """See the module.
+    """A client that holds refs on groups and rereads them to detect data loss.
 
-    `kept`: group -> its REF, None while it has only the pin of its put; the oldest first. `unread`:
-    the same groups, the one that was read the longest ago first. `silent`: those that could not be
-    read the last time, and since when; they are tried again each time.
+    - `refs`: each group's ref, oldest first; None while the group has only the pin from its put.
+    - `read_order`: the same groups, least recently read first.
+    - `unreadable_since`: the groups whose last read failed, and since when. They are retried in
+      every round.
     """
 
     def __init__(self, job: ClientJob, caller: Caller) -> None:
@@ -62,7 +58,7 @@ class Keeper(ReplayingClient):
         self._blocks = 0
 
     def keep(self, count: int) -> int:
-        """Put so many new groups. Gives how many of these puts were acknowledged."""
+        """Put `count` new groups, reread some older ones, and return the acknowledged put count."""
         puts = [
             generator.puts([self._fresh()], request=NEW, keep_pin=True)[0] for _ in range(count)
         ]
@@ -78,9 +74,9 @@ class Keeper(ReplayingClient):
         return len(acknowledged)
 
     def check(self, groups: Iterable[GroupId]) -> list[GroupId]:
-        """Read these groups; gives those that are as they were put.
+        """Read the groups and return those that are intact.
 
-        Others are gone, or a fault is in the way and may be for a while.
+        The others are either lost or temporarily unreadable because of a fault.
         """
         asked, now = list(groups), time.monotonic()
         silent = [group for batch in batches(asked, AT_ONCE) for group in self._unread(batch)]
@@ -109,10 +105,7 @@ class Keeper(ReplayingClient):
         return member
 
     def _refer(self) -> None:
-        """A REF for each new group.
-
-        Only then its pin may go, and with it the last reason to stay where it is.
-        """
+        """Take a ref on each new group, then release the pins, which allows the groups to move."""
         new = [group for group, hold in self.kept.items() if hold is None]
         for outcome in self._many("ref", [Do(Ref(group)) for group in new], CALL_MS):
             if isinstance(outcome.value, Referred):
@@ -156,7 +149,7 @@ def _is_over(described: Outcome) -> bool:
 
 
 def main() -> int:
-    """Put and read when told to, until the lines end."""
+    """Put and read groups on request until stdin closes, then verify all held groups."""
     said = lines()
     job = ClientJob(**next(said))
     with job.caller() as caller:

@@ -1,12 +1,11 @@
-"""The mover of a job, as a process: it moves groups between nodes and store while clients read
-them, and breaks some moves off.
+"""A worker process that moves groups while clients read them, and aborts some of the moves.
 
-    stdin    {"job": {...}, "nodes": ["n1", "n2"], "stores": ["shared"]}     once, with a
-             `ClientJob`; then  {"moves": 2}
+    stdin    {"job": {...}, "nodes": ["n1", "n2"], "stores": ["shared"]}
+             once, with a `WorkerOptions`; then {"moves": 2}
     stdout   {"ready": "mover"}    {"moved": 2, "tally": {...}}
 
-What it moves and where is drawn from its seed among the groups that it finds; when, the job's
-progress decides.
+The seed selects each group, among those listed, and its target: a node or the shared store. The
+workload's progress determines when moves occur.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ from pinfold.workloads.workers import lines, say
 
 CALL_MS: Final = 3_000
 LOOK: Final = 8
-"""Groups looked at, from a random id on, for each move."""
+"""The number of groups to list, starting at a random ID, when choosing one to move."""
 
 EXPECTED: Final = frozenset(
     {
@@ -40,13 +39,11 @@ EXPECTED: Final = frozenset(
         "StaleEpoch",
     }
 )
-"""Refusals that a move meets where others use, move and evict the same groups, beside those that a
-client meets.
-"""
+"""Additional refusals that a move may get from concurrent reads, moves and evictions."""
 
 
 class Mover:
-    """See the module."""
+    """A client that moves or replicates random groups."""
 
     def __init__(
         self, job: ClientJob, nodes: Sequence[str], stores: Sequence[str], caller: Caller
@@ -60,7 +57,7 @@ class Mover:
         self.problems: list[str] = []
 
     def move(self) -> None:
-        """One move, if a group can be found that may move."""
+        """Move or replicate one random group, if a movable group is found."""
         line = self._find()
         if line is None:
             return
@@ -78,7 +75,7 @@ class Mover:
             self._call("cancel_move", Do(CancelMove(line.group, outcome.value.move)))
 
     def _find(self) -> GroupLine | None:
-        """Some group that lies still."""
+        """Return a random unpinned group that is not in transition, or None if none is found."""
         after = GroupId(self.draw.below(1 << 62).to_bytes(8, "big") + bytes(8))
         outcome = self._call("list", Ask(ListGroups(Peer(""), "", after, LOOK)))
         if not isinstance(outcome.value, Listed):
@@ -101,7 +98,7 @@ class Mover:
 
 
 def main() -> int:
-    """Move when told to, until the lines end."""
+    """Move groups on request until stdin closes."""
     said = lines()
     told = next(said)
     job = ClientJob(**told["job"])

@@ -20,11 +20,13 @@ from pinfold.workloads.trace import TraceRequest
 
 DEFAULT_ROWS: Final = 8
 PARALLEL_CHUNKS: Final = 50_000
-"""From this trace length on, capacities are modelled in parallel processes."""
+"""The trace length in chunks from which capacities are modeled in parallel processes."""
 
 
 @frozen
 class Row:
+    """The modeled hit rate of each policy at one capacity."""
+
     capacity_bytes: int
     capacity_chunks: int
     hit_rates: dict[str, float]
@@ -32,7 +34,10 @@ class Row:
 
 @frozen
 class Plan:
-    """The result of `pinfold plan`. Rates are shares of `chunks`, starting from an empty cache."""
+    """The result of `pinfold plan`.
+
+    Hit rates are fractions of `chunks`, starting from an empty cache.
+    """
 
     requests: int
     chunks: int
@@ -55,7 +60,7 @@ class Plan:
         ]
 
     def table(self) -> list[list[str]]:
-        """A header, and one row per capacity."""
+        """Return the result as table cells: a header, then one row per capacity."""
         return [["capacity", "chunks", *self.rows[0].hit_rates]] + [
             [
                 about_size(row.capacity_bytes),
@@ -91,9 +96,9 @@ class Plan:
 
 
 def chain_of(request: TraceRequest, chunk_tokens: int) -> list[GroupId]:
-    """The prompt's whole chunks, which are what an engine stores.
+    """Return the group IDs of the prompt's whole chunks, which are all that an engine stores.
 
-    A chunk is named by its last block.
+    A chunk is identified by its last block.
     """
     step = chunk_tokens // request.block_tokens
     whole = request.input_length // request.block_tokens if request.input_length else None
@@ -116,8 +121,10 @@ def make_plan(
     policies: Sequence[str],
     capacities: Sequence[int],
 ) -> Plan:
-    """Model each policy at each capacity in bytes: by default, powers of two up to the working set.
-    Needs at least one chunk.
+    """Model the hit rate of each policy at each capacity in bytes.
+
+    Empty `capacities` means powers of two up to the working set. `chains` must contain at least one
+    chunk.
     """
     chunk_bytes = slots_of((chunk_tokens * token_bytes,)) * SLOT_BYTES
     chunks = sum(map(len, chains))

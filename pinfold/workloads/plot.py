@@ -1,9 +1,8 @@
-"""Plots as inline SVG, and the one HTML file they stand in: no library, no network, readable in
-light and dark.
+"""Inline SVG charts and a self-contained HTML page, without libraries or network access.
 
-A chart is a string. Colours are CSS variables of `page`, so that both schemes look right; shapes
-and dashes tell the series apart as well, for eyes and printers without colour. Every text from
-outside is escaped.
+A chart is a string. Colors are CSS variables defined by `render_page`, for both light and dark
+schemes. Series also differ in shape and dash pattern, for color-blind readers and monochrome
+printers. All caller-supplied text is escaped.
 """
 
 from __future__ import annotations
@@ -17,14 +16,14 @@ from attrs import define, field
 
 WIDTH, LEFT, RIGHT, TOP, BOTTOM = 720, 64, 20, 16, 44
 SERIES_STYLES = 6
-"""Colours and dashes that the style sheet knows; a seventh series looks like the first."""
+"""The number of series styles in the style sheet. Further series reuse them from the first."""
 
 Point = tuple[float, float]
 
 
 @define
 class Series:
-    """One line of a chart. `points` in rising x; it has a gap where y is NaN."""
+    """One line of a chart. `points` are in ascending x order, and a y of NaN leaves a gap."""
 
     name: str
     points: Sequence[Point]
@@ -32,7 +31,7 @@ class Series:
 
 @define
 class Mark:
-    """A vertical line at `x`: something happened here."""
+    """A labeled vertical line that marks an event at `x`."""
 
     x: float
     label: str
@@ -40,7 +39,10 @@ class Mark:
 
 @define
 class Axis:
-    """From a value to a place on the page. `low < high`; with `log` both are above 0."""
+    """A mapping from values to page coordinates.
+
+    `low` must be less than `high`. With `log`, both must be positive.
+    """
 
     low: float
     high: float
@@ -57,14 +59,17 @@ class Axis:
 
 
 def linear_axis(high: float, start: float, end: float, ticks: int = 5) -> Axis:
-    """From 0 to a round number at or above `high`."""
+    """Build a linear axis from 0 to a round number at or above `high`."""
     step = _round_step(max(high, 1e-9) / ticks)
     count = max(1, ceil(high / step - 1e-9))
     return Axis(0.0, step * count, start, end, ticks=[step * number for number in range(count + 1)])
 
 
 def log_axis(low: float, high: float, start: float, end: float) -> Axis:
-    """Whole decades around `low` and `high`; 0 is drawn at the lowest."""
+    """Build a log axis over the whole decades that cover `low` and `high`.
+
+    A value of 0 is drawn at the low end.
+    """
     low = low if low > 0 else min(1.0, high if high > 0 else 1.0)
     first = floor(log10(low))
     last = max(first + 1, ceil(log10(max(high, low))))
@@ -73,7 +78,7 @@ def log_axis(low: float, high: float, start: float, end: float) -> Axis:
 
 
 def tight_log_axis(low: float, high: float, start: float, end: float) -> Axis:
-    """From just `low` to just `high`, both above 0, with ticks at 1, 2 and 5 of each decade."""
+    """Build a log axis from exactly `low` to `high`, both positive, with 1-2-5 ticks per decade."""
     high = max(high, low * 1.01)
     decades = range(floor(log10(low)), ceil(log10(high)) + 1)
     ticks = [times * 10.0**power for power in decades for times in (1, 2, 5)]
@@ -86,7 +91,7 @@ def _round_step(step: float) -> float:
 
 
 def number(value: float) -> str:
-    """A figure for people: three digits or so, k and M for the large."""
+    """Format a number with about three significant digits and a k, M or G suffix if large."""
     for size, suffix in ((1e9, " G"), (1e6, " M"), (1e4, " k")):
         if abs(value) >= size:
             return f"{value / (1e3 if suffix == ' k' else size):.3g}{suffix}"
@@ -94,14 +99,11 @@ def number(value: float) -> str:
 
 
 def micros(value_us: float) -> str:
-    """A time in us for people, in the unit that suits it."""
+    """Format a duration given in microseconds, in a suitable unit."""
     for size, unit in ((1e6, "s"), (1e3, "ms")):
         if value_us >= size:
             return f"{value_us / size:.3g} {unit}"
     return f"{value_us:.3g} us"
-
-
-# ---- pieces
 
 
 def _text(x: float, y: float, text: str, anchor: str = "start", kind: str = "") -> str:
@@ -122,7 +124,7 @@ def _svg(height: float, label: str, parts: Sequence[str]) -> str:
 
 
 def figure(title: str, svg: str, caption: str = "", legend: Sequence[str] = ()) -> str:
-    """A chart with its title, the names of its series in their styles, and a sentence below it."""
+    """Render a chart with its title, legend and caption."""
     keys = "".join(
         f'<span class="key"><svg viewBox="0 0 30 10"><line x1="1" y1="5" x2="29" y2="5"'
         f' class="line s{at % SERIES_STYLES}"/></svg>{escape(name)}</span>'
@@ -134,14 +136,11 @@ def figure(title: str, svg: str, caption: str = "", legend: Sequence[str] = ()) 
 
 
 def empty(title: str) -> str:
-    """In place of a chart that has nothing to show."""
+    """Render the placeholder for a chart without data."""
     return (
         f'<figure><figcaption>{escape(title)}</figcaption><p class="none">nothing '
         "happened</p></figure>"
     )
-
-
-# ---- charts
 
 
 def line_chart(
@@ -155,10 +154,10 @@ def line_chart(
     log_x: bool = False,
     caption: str = "",
 ) -> str:
-    """Lines over a common x.
+    """Render series as lines over a common x axis.
 
-    `percent`: y is a share of 1. Labels of marks stand in up to three rows above the plot. With
-    `log_x` all x are above 0.
+    With `percent`, y values are fractions shown as percentages. Labels of marks appear in up to
+    three rows above the plot. With `log_x`, all x values must be positive.
     """
     points = [point for one in series for point in one.points]
     if not points:
@@ -171,7 +170,7 @@ def line_chart(
         x_axis = tight_log_axis(min(xs), max(xs), LEFT, right)
     else:
         x_axis = linear_axis(max(xs), LEFT, right, 8)
-        # The last sample ends the plot: an empty rest would look as if the run had stopped early.
+        # End the axis at the last sample. Trailing space would suggest that the run stopped early.
         x_axis.high = max(1e-9, *xs)
     y_axis = linear_axis(y_max, bottom, top)
     parts = []
@@ -219,7 +218,7 @@ def _curve(one: Series, x_axis: Axis, y_axis: Axis, at: int, percent: bool) -> s
 def bar_chart(
     title: str, bars: Sequence[tuple[str, float]], unit: str = "", caption: str = ""
 ) -> str:
-    """Horizontal bars in the given order, each with its value at its end."""
+    """Render horizontal bars in the given order, each labeled with its value."""
     if not bars:
         return empty(title)
     left = min(WIDTH / 2, 24 + 7 * max(len(name) for name, _ in bars))
@@ -242,9 +241,7 @@ def bar_chart(
 def span_chart(
     title: str, rows: Sequence[tuple[str, float, float, float]], caption: str = ""
 ) -> str:
-    """One row per operation: p50, p99 and p999 in us, as three marks on a bar over a common
-    logarithmic axis.
-    """
+    """Render each operation's p50, p99 and p999 (in microseconds) on a common log axis."""
     if not rows:
         return empty(title)
     left = min(WIDTH / 2, 24 + 7 * max(len(row[0]) for row in rows))
@@ -271,29 +268,39 @@ def span_chart(
 
 STYLE = """
 :root { color-scheme: light dark;
-  --page: #fbfbf9; --card: #ffffff; --ink: #1d2329; --soft: #5b6670; --rule: #dfe2e0; --good: #1b7f4d; --bad: #b3261e;
+  --page: #fbfbf9; --card: #ffffff; --ink: #1d2329; --soft: #5b6670; --rule: #dfe2e0; \
+--good: #1b7f4d; --bad: #b3261e;
   --c0: #0b62a8; --c1: #b8500a; --c2: #2e7d4f; --c3: #8a3f8f; --c4: #8a6d00; --c5: #4d5963; }
 @media (prefers-color-scheme: dark) { :root {
-  --page: #14181c; --card: #1b2126; --ink: #e7eaec; --soft: #a0abb4; --rule: #333c44; --good: #5cc98f; --bad: #ff8a80;
+  --page: #14181c; --card: #1b2126; --ink: #e7eaec; --soft: #a0abb4; --rule: #333c44; \
+--good: #5cc98f; --bad: #ff8a80;
   --c0: #6cb6f5; --c1: #f5a263; --c2: #74d09b; --c3: #d79adb; --c4: #e3c45c; --c5: #b4bec7; } }
 * { box-sizing: border-box; }
-body { margin: 0 auto; max-width: 1560px; padding: 28px 24px 60px; background: var(--page); color: var(--ink);
+body { margin: 0 auto; max-width: 1560px; padding: 28px 24px 60px; background: var(--page); \
+color: var(--ink);
   font: 15px/1.5 system-ui, "DejaVu Sans", sans-serif; }
 h1 { font-size: 24px; margin: 0 0 4px; } h2 { font-size: 17px; margin: 32px 0 10px; }
 .about { color: var(--soft); margin: 0 0 18px; }
-.verdict { border-left: 5px solid var(--good); background: var(--card); padding: 10px 16px; margin: 0 0 18px; }
-.verdict.bad { border-color: var(--bad); } .verdict b { color: var(--good); } .verdict.bad b { color: var(--bad); }
+.verdict { border-left: 5px solid var(--good); background: var(--card); padding: 10px 16px; \
+margin: 0 0 18px; }
+.verdict.bad { border-color: var(--bad); } .verdict b { color: var(--good); } \
+.verdict.bad b { color: var(--bad); }
 .verdict ul { margin: 6px 0 0; padding-left: 20px; overflow-wrap: anywhere; }
 .tiles { display: grid; grid-template-columns: repeat(auto-fill, minmax(150px, 1fr)); gap: 10px; }
 .tile { background: var(--card); border: 1px solid var(--rule); padding: 8px 12px; }
-.tile b { display: block; font-size: 20px; font-variant-numeric: tabular-nums; overflow-wrap: anywhere; }
+.tile b { display: block; font-size: 20px; font-variant-numeric: tabular-nums; \
+overflow-wrap: anywhere; }
 .tile span { color: var(--soft); font-size: 13px; }
-.charts { display: grid; grid-template-columns: repeat(auto-fit, minmax(min(100%, 560px), 1fr)); gap: 14px; }
-figure { margin: 0; max-width: 1000px; padding: 14px; background: var(--card); border: 1px solid var(--rule); }
+.charts { display: grid; grid-template-columns: repeat(auto-fit, minmax(min(100%, 560px), 1fr)); \
+gap: 14px; }
+figure { margin: 0; max-width: 1000px; padding: 14px; background: var(--card); \
+border: 1px solid var(--rule); }
 figure, .tile { border-radius: 6px; }
-figcaption { font-weight: 600; margin-bottom: 6px; } figure p { margin: 6px 0 0; color: var(--soft); font-size: 13px; }
+figcaption { font-weight: 600; margin-bottom: 6px; } \
+figure p { margin: 6px 0 0; color: var(--soft); font-size: 13px; }
 figure > svg { width: 100%; height: auto; display: block; } .none { font-style: italic; }
-.legend { display: flex; flex-wrap: wrap; gap: 2px 16px; font-size: 13px; color: var(--soft); margin-bottom: 4px; }
+.legend { display: flex; flex-wrap: wrap; gap: 2px 16px; font-size: 13px; color: var(--soft); \
+margin-bottom: 4px; }
 .key svg { width: 30px; height: 10px; margin-right: 5px; }
 svg text { font-size: 12px; fill: var(--soft); } svg text.value { fill: var(--ink); }
 svg text.fault { fill: var(--bad); font-size: 11px; }
@@ -303,24 +310,29 @@ svg text.fault { fill: var(--bad); font-size: 11px; }
 .thin { stroke: var(--soft); stroke-width: 2; opacity: .45; }
 .line { fill: none; stroke-width: 2; stroke-linejoin: round; }
 .line.s0 { stroke: var(--c0); } .line.s1 { stroke: var(--c1); stroke-dasharray: 7 3; }
-.line.s2 { stroke: var(--c2); stroke-dasharray: 2 3; } .line.s3 { stroke: var(--c3); stroke-dasharray: 9 3 2 3; }
-.line.s4 { stroke: var(--c4); stroke-dasharray: 12 4; } .line.s5 { stroke: var(--c5); stroke-dasharray: 4 2; }
+.line.s2 { stroke: var(--c2); stroke-dasharray: 2 3; } \
+.line.s3 { stroke: var(--c3); stroke-dasharray: 9 3 2 3; }
+.line.s4 { stroke: var(--c4); stroke-dasharray: 12 4; } \
+.line.s5 { stroke: var(--c5); stroke-dasharray: 4 2; }
 .dot.s0 { fill: var(--c0); } .dot.s1 { fill: var(--c1); } .dot.s2 { fill: var(--c2); }
 .dot.s3 { fill: var(--c3); } .dot.s4 { fill: var(--c4); } .dot.s5 { fill: var(--c5); }
 .tables { display: flex; flex-wrap: wrap; gap: 14px; align-items: flex-start; }
 .wide { overflow-x: auto; max-width: 100%; }
-table { border-collapse: collapse; background: var(--card); border: 1px solid var(--rule); font-size: 14px; }
+table { border-collapse: collapse; background: var(--card); border: 1px solid var(--rule); \
+font-size: 14px; }
 caption { text-align: left; font-weight: 600; padding: 6px 0; }
-th, td { padding: 4px 12px; border-top: 1px solid var(--rule); text-align: right; white-space: nowrap;
+th, td { padding: 4px 12px; border-top: 1px solid var(--rule); text-align: right; \
+white-space: nowrap;
   font-variant-numeric: tabular-nums; }
 th:first-child, td:first-child { text-align: left; } th { color: var(--soft); font-weight: 600; }
 details { margin-top: 28px; } summary { cursor: pointer; color: var(--soft); }
-pre { background: var(--card); border: 1px solid var(--rule); padding: 12px; overflow-x: auto; font-size: 12.5px; }
+pre { background: var(--card); border: 1px solid var(--rule); padding: 12px; overflow-x: auto; \
+font-size: 12.5px; }
 """
 
 
 def tiles(figures: Sequence[tuple[str, str]]) -> str:
-    """The figures one looks for first: `(name, value)`."""
+    """Render headline `(name, value)` pairs as tiles."""
     cells = "".join(
         f'<div class="tile"><b>{escape(value)}</b><span>{escape(name)}</span></div>'
         for name, value in figures
@@ -329,7 +341,7 @@ def tiles(figures: Sequence[tuple[str, str]]) -> str:
 
 
 def table(title: str, head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    """A table; the first column holds names. Empty text for no rows."""
+    """Render a table whose first column holds names. Return "" if there are no rows."""
     if not rows:
         return ""
     top = "".join(f'<th scope="col">{escape(name)}</th>' for name in head)
@@ -343,7 +355,7 @@ def table(title: str, head: Sequence[str], rows: Sequence[Sequence[str]]) -> str
 
 
 def verdict(good: bool, sentence: str, problems: Sequence[str] = ()) -> str:
-    """What the run proved, or did not, before anything else."""
+    """Render the pass or fail banner at the top of a report."""
     lines = "".join(f"<li>{escape(problem)}</li>" for problem in problems)
     below = f"<ul>{lines}</ul>" if lines else ""
     return (
@@ -353,12 +365,12 @@ def verdict(good: bool, sentence: str, problems: Sequence[str] = ()) -> str:
 
 
 def charts(figures: Sequence[str]) -> str:
-    """Charts of `pinfold.workloads.plot`, side by side where there is room."""
+    """Lay out rendered charts side by side, as far as the page width allows."""
     return f'<div class="charts">{"".join(figures)}</div>'
 
 
 def page(title: str, about: str, parts: Sequence[str], raw: str = "") -> str:
-    """The whole file. `raw` is shown folded at the end: the figures behind the pictures."""
+    """Render the complete HTML page. `raw` is the underlying JSON, shown collapsed at the end."""
     body = "\n".join(parts)
     folded = f"<details><summary>As JSON</summary><pre>{escape(raw)}</pre></details>" if raw else ""
     return (

@@ -1,8 +1,8 @@
-"""The report of a run: what happened, in figures that can be added up, compared, and looked at.
+"""A workload's report: mergeable statistics, with JSON and HTML output.
 
-A `Tally` is one client's share; it is plain data, so that a client process hands it over as JSON
-and the runner merges. A `Report` is the whole run. `Report.to_json` has the same keys in the same
-order for every run; `Report.to_html` is one file with everything in it.
+A `Tally` holds one client's statistics as plain data, which the client process sends as JSON and
+the runner merges. A `Report` covers the whole run. `Report.to_json` has the same keys in the same
+order for every run, and `Report.to_html` returns one self-contained page.
 """
 
 from __future__ import annotations
@@ -17,16 +17,15 @@ from attrs import asdict, define, field
 from pinfold.workloads import plot
 from pinfold.workloads.resource_usage import Growth, Usage, growth, usage_charts
 
-# ---- latency
-
 _SUB_BITS: Final = 7
 _SUB: Final = 1 << _SUB_BITS
 NS_MAX: Final = (1 << 62) - 1
 
 
 class Latency:
-    """A histogram of times whose buckets grow with the time: exact below 256 ns, within 0.8 %
-    above, at most about 7,000 buckets however long it runs.
+    """A latency histogram with logarithmic buckets.
+
+    It is exact below 256 ns and accurate to 0.8% above, and never exceeds about 7,000 buckets.
     """
 
     __slots__ = ("_buckets", "count", "max_ns", "min_ns", "sum_ns")
@@ -39,7 +38,7 @@ class Latency:
         self.max_ns = 0
 
     def record(self, ns: int) -> None:
-        """Add one time in ns; a negative one (a clock that was set) counts as 0."""
+        """Add one latency in ns. A negative value, caused by a clock adjustment, counts as 0."""
         ns = min(max(ns, 0), NS_MAX)
         shift = max(0, ns.bit_length() - _SUB_BITS - 1)
         bucket = (shift << _SUB_BITS) + (ns >> shift)
@@ -50,9 +49,7 @@ class Latency:
         self.max_ns = max(self.max_ns, ns)
 
     def percentile_us(self, per_mille: int) -> float:
-        """The time in us at or below which `per_mille` of a thousand recorded times are (nearest
-        rank); 0.0 for none.
-        """
+        """Return the nearest-rank quantile `per_mille` / 1000 in microseconds, or 0.0 if empty."""
         rank = max(1, -(-self.count * per_mille // 1000))
         for bucket in sorted(self._buckets):
             rank -= self._buckets[bucket]
@@ -61,7 +58,7 @@ class Latency:
         return 0.0
 
     def summary(self) -> dict[str, float]:
-        """`p50, p99, p999, mean, max` in us, and `count`."""
+        """Return `p50`, `p99`, `p999`, `mean` and `max` in microseconds, and `count`."""
         return {
             "p50": self.percentile_us(500),
             "p99": self.percentile_us(990),
@@ -91,16 +88,13 @@ class Latency:
 
 
 def _middle(bucket: int) -> int:
-    """The middle of a bucket, in ns."""
+    """Return the midpoint of a histogram bucket, in ns."""
     shift = max(0, (bucket >> _SUB_BITS) - 1)
     return ((bucket - (shift << _SUB_BITS)) << shift) + ((1 << shift) >> 1)
 
 
-# ---- figures
-
-
 def add_up(into: dict[str, int], other: Mapping[str, int]) -> None:
-    """Add each count of `other` to that of the same name."""
+    """Add each count in `other` to the count of the same name in `into`."""
     for name, count in other.items():
         into[name] = into.get(name, 0) + count
 
@@ -120,11 +114,11 @@ _COUNTS: Final = (
 
 @define
 class Tally:
-    """What one client did.
+    """One client's statistics.
 
-    `hit_blocks_by_tier` by the tier that answered; `refusals` by reason; `latency` by operation.
-
-    `operations` are calls that ended, well or not; `degraded` requests went on without the cache.
+    `hit_blocks_by_tier` is keyed by the serving tier, `refusals` by reason and `latency` by
+    operation. `operations` counts finished calls, successful or not. `degraded` counts requests
+    that continued without the cache.
     """
 
     requests: int = 0
@@ -141,16 +135,14 @@ class Tally:
     latency: dict[str, Latency] = field(factory=dict)
 
     def record(self, operation: str, ns: int) -> None:
-        """One call of `operation` took `ns`."""
+        """Count one call of `operation` that took `ns`."""
         self.record_latency(operation, ns)
         if operation == "pin":  # one call both locates and pins a prefix
             self.record_latency("locate", ns)
         self.operations += 1
 
     def record_latency(self, operation: str, ns: int) -> None:
-        """Add a latency sample without counting a call, for a call that is reported under a second
-        name.
-        """
+        """Add a latency sample without counting a call, to report a call under a second name."""
         found = self.latency.get(operation)
         if found is None:
             found = self.latency[operation] = Latency()
@@ -161,7 +153,7 @@ class Tally:
 
     @property
     def hit_rate(self) -> float:
-        """Share of the blocks asked for that were hits."""
+        """The fraction of requested blocks that were hits."""
         return _rate(self.hit_blocks, self.blocks)
 
     def merge(self, other: Tally) -> None:
@@ -173,7 +165,7 @@ class Tally:
             self.latency.setdefault(operation, Latency()).merge(latency)
 
     def to_plain(self) -> dict[str, Any]:
-        """As JSON can hold it."""
+        """Return the tally as JSON-compatible data."""
         return {
             **{name: getattr(self, name) for name in _COUNTS},
             "hit_blocks_by_tier": dict(self.hit_blocks_by_tier),
@@ -185,9 +177,9 @@ class Tally:
 
     @classmethod
     def from_plain(cls, plain: Mapping[str, Any]) -> Tally:
-        """What `to_plain` gave, also after JSON.
+        """Rebuild a tally from the output of `to_plain`, also after a JSON round trip.
 
-        Raises `KeyError`, `TypeError` or `ValueError` for anything else.
+        Raises `KeyError`, `TypeError` or `ValueError` for any other input.
         """
         latency = {name: Latency.from_plain(one) for name, one in plain["latency"].items()}
         counts = {name: int(plain[name]) for name in _COUNTS}
@@ -201,9 +193,10 @@ class Tally:
 
 @define
 class Sample:
-    """The run at one point of its progress: `requests` done, `blocks` and `hit_blocks` so far, the
-    fill of each tier (share of 1), and what each process uses. A runner takes a few hundred of
-    them, evenly over the run.
+    """A snapshot of a run's progress. A run takes a few hundred, evenly spaced.
+
+    `requests`, `blocks` and `hit_blocks` are cumulative. `fill` is the used fraction of each tier,
+    and `usage` is the resource usage of each process.
     """
 
     requests: int
@@ -215,9 +208,9 @@ class Sample:
 
 @define
 class Fault:
-    """`name` happened when `requests` were done.
+    """An injected fault, with the number of `requests` that had finished before it.
 
-    `recovery_s`: from then until all was well again, None: not measured.
+    `recovery_s` is the time until the cluster recovered, or None if it was not measured.
     """
 
     name: str
@@ -227,10 +220,10 @@ class Fault:
 
 @define
 class Report:
-    """A whole run.
+    """The results of a whole run. Times are in seconds.
 
-    `job` is the command; `settings` what it was told, in the order to show; `problems` a sentence
-    for each thing that must not happen and did. Times in seconds.
+    `job` is the command's name, and `settings` its options in display order. `problems` has one
+    message for each failed check.
     """
 
     job: str
@@ -248,7 +241,7 @@ class Report:
     leaked_holds: int = 0
     orphan_copies: int = 0
     losses: dict[str, int] = field(factory=dict)
-    """Acknowledged puts that were lost, by the rule that allows it."""
+    """The number of acknowledged puts that were lost, by the allowed cause."""
     problems: list[str] = field(factory=list)
     faults: list[Fault] = field(factory=list)
     samples: list[Sample] = field(factory=list)
@@ -257,13 +250,13 @@ class Report:
 
     @property
     def ok(self) -> bool:
-        """Nothing happened that must not."""
+        """Whether the run passed all checks."""
         bad = (self.violations, self.tally.wrong_bytes, self.leaked_holds, self.orphan_copies)
         return not any(bad) and not self.problems
 
     @property
     def recovery_s(self) -> dict[str, float]:
-        """Seconds by fault; the longest, where one name happened more than once."""
+        """The longest recovery time of each fault in seconds, by fault name."""
         found: dict[str, float] = {}
         for fault in self.faults:
             if fault.recovery_s is not None:
@@ -272,13 +265,13 @@ class Report:
 
     @property
     def growth(self) -> dict[str, Growth]:
-        """What each process used in the second and in the last quarter of the run."""
+        """Each process's resource usage in the second and the last quarter of the run."""
         return growth([one.usage for one in self.samples])
 
     def to_json(self) -> dict[str, Any]:
-        """The figures.
+        """Return the report as JSON-compatible data.
 
-        Always these keys, in this order; dictionaries inside are in the order of their names.
+        The keys always have this order, and nested statistics are sorted by name.
         """
         tally = self.tally
         return {
@@ -322,7 +315,7 @@ class Report:
         }
 
     def to_html(self) -> str:
-        """One self-contained page. The same report gives the same bytes."""
+        """Render a self-contained HTML page. Equal reports give identical pages."""
         figures = self.to_json()
         told = ", ".join(f"{name} {value}" for name, value in self.settings.items())
         seed = "" if self.seed is None else f"seed {self.seed}; "
@@ -355,7 +348,7 @@ class Report:
         )
 
     def write_html(self, path: str | Path) -> None:
-        """Write the page. Raises `OSError` if the file cannot be written."""
+        """Write the HTML page. Raises `OSError` if the file cannot be written."""
         Path(path).write_text(self.to_html(), encoding="utf-8", newline="\n")
 
     def _sentence(self) -> str:
@@ -400,9 +393,7 @@ class Report:
         )
 
     def _recent_rates(self) -> list[plot.Point]:
-        """The hit rate over the last twentieth of the run before each sample: where a fault bites,
-        it shows here.
-        """
+        """Return the hit rate in a sliding window of 5% of the run, to show faults' impact."""
         span = max(1, len(self.samples) // 20)
         return [
             (late.requests, _rate(late.hit_blocks - early.hit_blocks, late.blocks - early.blocks))

@@ -1,4 +1,4 @@
-"""What the processes of a job use, as the kernel says it, and whether that stays flat."""
+"""Memory and open files of a workload's processes, read from /proc, and a check for leaks."""
 
 from __future__ import annotations
 
@@ -17,21 +17,19 @@ PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
 SHARE_MAX: Final = 1.1
 MEMORY_SLACK: Final = 16 << 20
 FILES_SLACK: Final = 16
-"""What may come on top of a tenth more: caches that warm up, connections of those who have just
-come back.
-"""
+"""Growth allowed beyond 10%, for caches that warm up and connections of restarted peers."""
 
 
 @define(frozen=True)
 class Usage:
-    """Of one process: resident memory, and open descriptors."""
+    """One process's resident memory and number of open file descriptors."""
 
     memory_bytes: int
     files: int
 
 
 def usage(pids: Mapping[str, int]) -> dict[str, Usage]:
-    """By name. A process that is not there is left out."""
+    """Return each process's usage by name, omitting processes that no longer exist."""
     found = {}
     for name, pid in pids.items():
         with suppress(OSError):
@@ -42,9 +40,7 @@ def usage(pids: Mapping[str, int]) -> dict[str, Usage]:
 
 @define(frozen=True)
 class Growth:
-    """Medians over the second and the last quarter of a run, whatever lives the process had in
-    them.
-    """
+    """A process's median usage in the second and the last quarter of a run, across restarts."""
 
     before: Usage
     after: Usage
@@ -64,7 +60,10 @@ class Growth:
 
 
 def growth(samples: Sequence[Mapping[str, Usage]]) -> dict[str, Growth]:
-    """By name, for all that ran in both quarters. The first quarter is for filling caches."""
+    """Return the usage growth of each process that ran in both the second and the last quarter.
+
+    The first quarter is ignored because caches are still filling.
+    """
     quarter = len(samples) // 4
     before, after = samples[quarter : 2 * quarter], samples[len(samples) - quarter :]
     names = sorted(
@@ -83,7 +82,7 @@ def _middle(name: str, samples: Sequence[Mapping[str, Usage]]) -> Usage:
 def usage_charts(
     samples: Sequence[tuple[int, Mapping[str, Usage]]], marks: Sequence[plot.Mark]
 ) -> list[str]:
-    """Memory and open files over the requests done; nothing if nobody was looked at."""
+    """Render charts of memory and open files by requests done, or none if there are no samples."""
     names = sorted({name for _, found in samples for name in found})
     figures: dict[str, Callable[[Usage], float]] = {
         "Memory by process, MB": lambda one: one.memory_bytes / 1e6,

@@ -1,12 +1,12 @@
-"""The soak: the main job for as long as one likes, with the shipped defaults, under one fault after
-the other.
+"""The soak test: the demo workload for any duration, with default settings and repeated faults.
 
-    options = JobOptions("soak", seed=7, requests=900, minutes=20)
-    report = SoakRun(options, say=print).run()
+    options = WorkloadOptions("soak", seed=7, requests=900, minutes=20)
+    report = SoakRun(options, log=print).run()
 
-The faults come as a shuffled deck, again and again: SIGKILL, SIGTERM, SIGSTOP past the lease and a
-full disk for every party. Clients write down what they asked and were told, and a keeper (`keeper`)
-holds groups that nobody may evict: each that is lost must be lost by one of the `RULES`.
+Faults are injected one at a time, in shuffled rounds: SIGKILL, SIGTERM, SIGSTOP past the lease and
+a full disk, for each process to which they apply. Clients record their calls and results.
+`hold_checker` holds groups that must not be evicted, and each lost group must be explained by one
+of the `ALLOWED_LOSSES`.
 """
 
 from __future__ import annotations
@@ -46,38 +46,46 @@ from pinfold.workloads.workers import Team, Worker
 KILLED: Final = "in the memory of a node that was killed"
 STOPPED: Final = "in the memory of a node that had no room or time to write it down"
 RULES: Final = (KILLED, STOPPED)
-"""What may become of a group that is held. (One that nobody holds may be evicted for room: the
-directory counts those.)
+"""The allowed causes of losing a held group.
+
+Groups without a hold may also be evicted, which the directory counts.
 """
 
 VALUES: Final = {"node.dram": "64MiB", "node.ssd": "64MiB"}
-"""Sizes; all else is as shipped. So the caches are full after a few minutes, and groups are evicted
-for the rest of the run.
+"""Tier sizes, the only settings that differ from the defaults.
+
+The caches fill within minutes, and eviction continues until the run ends.
 """
 FILE_BYTES: Final = 16 << 10
-"""Where files of a node with a full disk end: in the middle of a group."""
+"""The file size limit that simulates a node's full disk. It cuts a group's file short."""
 FULL: Final = 0.95
-"""The share of its disk that a node must use before it may lose memory at its end. The rest may
-have become free meanwhile.
+"""The fraction of its disk that a stopping node must have filled before it may lose DRAM data.
+
+The remainder may have been freed in the meantime.
 """
 FULL_S: Final = (3, 8)
 PAUSE_S: Final = (1, 6)
-"""Of a directory, whose clock does not count it; a node or client is paused past its lease."""
+"""The range of a directory pause's duration, which the directory's clock does not count.
+
+Nodes and clients are instead paused past their lease.
+"""
 GAP: Final = (5, 40)
-"""Requests between two faults."""
+"""The range of the number of requests between two faults."""
 FLAT_MINUTES: Final = 15
-"""Shorter runs say nothing about growth: in their second quarter the caches still fill up."""
+"""The shortest run that is checked for leaks.
+
+In a shorter run, caches are still filling during the second quarter.
+"""
 FIRST_LINE: Final = f"{next(History().lines())}\n"
 PARTS_MORE: Final = 3
-"""Files for histories beyond the time of the run: for the part that has begun, and for what the end
-takes.
-"""
+"""Extra history files, for the partial first period and for the end of the run."""
 
 
 def published(folder: Path) -> dict[CopyId, int]:
-    """The copies that a node's disk has, whole, and the slots that each takes: its file, without
-    the header. Records would not do: a group that is evicted while the node is away has none any
-    more.
+    """Return the complete copies on a node's disk, with each file's slots excluding the header.
+
+    The directory's records would not suffice, because a group evicted while the node is down no
+    longer has one.
     """
     files = [(parse_name(path.name), path.stat().st_size) for path in folder.rglob("*")]
     files += [
@@ -93,9 +101,11 @@ def published(folder: Path) -> dict[CopyId, int]:
 def at_risk(
     state: DirectoryState, node: str, on_disk: Mapping[CopyId, int], room: int = 0
 ) -> set[GroupId]:
-    """Groups that were nowhere but in the memory of a node that has ended, and whose lease is over:
-    until then the directory may rest on what the node had. `room`: slots of its disk, if it had
-    time to use them; nothing is at risk then unless it did.
+    """Return the groups whose only copy was in the memory of a stopped node.
+
+    Call this after the node's lease has expired, because until then the directory may rely on the
+    node's copies. `disk_slots` is the disk's capacity if the node had time to flush, or else 0. A
+    node that had time puts no group at risk unless its disk is full.
     """
 
     def counts(group: Group, copy: Copy) -> bool:
@@ -115,11 +125,11 @@ def at_risk(
 
 
 class SoakFaults(Faults):
-    """Goes through all faults, shuffled anew each time, until `until`, but does one at least.
+    """A fault injector that runs shuffled rounds of all faults until `until`, and at least one.
 
-    `risks`: which groups were at risk, and by which rule.
-
-    `_rule`: why the node that has just ended may have lost its memory. `_room`: as for `at_risk`.
+    - `risks`: the groups that may have been lost, with the allowed cause.
+    - `_loss_cause`: why the node that just stopped may have lost its memory.
+    - `_disk_slots`: the argument of the same name for `find_groups_at_risk`.
     """
 
     def __init__(
@@ -171,14 +181,12 @@ class SoakFaults(Faults):
             ]
         return deck
 
-    # ---- what ends
-
     def _kill(self, name: str) -> None:
         super()._kill(name)
         self._rule, self._room = KILLED, 0
 
     def _restart(self, name: str) -> None:
-        """Before a node comes back, note what it may have lost."""
+        """Record the groups that a node may have lost, then restart the server."""
         if name != DIRECTORY:
             self._await_lapse(name)
             state = stored_state(self.cluster.store_folder)
@@ -187,7 +195,7 @@ class SoakFaults(Faults):
         super()._restart(name)
 
     def _stop(self, name: str) -> float:
-        """SIGTERM, as for a new release, and the next life at once."""
+        """Stop a server with SIGTERM, as for an upgrade, and restart it."""
         self._say(f"stopping {name} after {self.progress.done} requests")
         self.watch.look()
         before, begun = self._incarnation(name), time.monotonic()
@@ -213,8 +221,6 @@ class SoakFaults(Faults):
             self._await_ready(name, incarnation_after=before)
         return time.monotonic() - begun
 
-    # ---- what stands still, and what is full
-
     def _pause_directory(self) -> float:
         self._say(f"pausing the directory after {self.progress.done} requests")
         begun = time.monotonic()
@@ -226,7 +232,7 @@ class SoakFaults(Faults):
         return time.monotonic() - begun
 
     def _pause_client(self) -> float:
-        """Past its lease: it finds its pins gone, and goes on."""
+        """Pause a client past its lease, so that it must continue without its pins."""
         clients = self._clients()
         client = clients[self._draw.below(len(clients))]
         self._say(f"pausing client {client.name} after {self.progress.done} requests")
@@ -239,9 +245,9 @@ class SoakFaults(Faults):
         return time.monotonic() - begun
 
     def _fill(self, names: tuple[str, ...]) -> float:
-        """The limit for the size of a file stands for a full disk.
+        """Simulate full disks with a file size limit.
 
-        If all nodes have it, the shared store is full, too.
+        Limiting all nodes also makes the shared store appear full.
         """
         self._say(f"the disk of {', '.join(names)} is full after {self.progress.done} requests")
         begun = time.monotonic()
@@ -276,14 +282,14 @@ def largest_file(folder: Path) -> int:
 
 
 class SoakRun(JobRun):
-    """See the module."""
+    """A timed workload run that also checks for data loss, inconsistency and leaks."""
 
-    # Stores are scanned every ten seconds, and what nobody knows is freed after the second look.
+    # Shared stores are scanned every ten seconds, and an orphan is freed after the second scan.
     quiet_s = 90.0
 
     @property
     def histories(self) -> Path:
-        """What all clients have asked and were told, a file for each `PART_MINUTES`."""
+        """The folder of all clients' histories, with one file per `HISTORY_FILE_MINUTES`."""
         return self.data / "histories"
 
     def _prepare(self) -> ClusterOptions:
@@ -315,7 +321,7 @@ class SoakRun(JobRun):
         return (time.monotonic() - self._begun) / (60 * self.options.minutes)
 
     def _hand_out(self, team: Team, faults: Faults) -> None:
-        """There is always more to do."""
+        """Refill the request queue, which never runs out in a soak test, and assign requests."""
         while len(self._todo) < self.options.clients:
             self._todo.append(self._handed_out)
             self._handed_out += 1
@@ -345,17 +351,15 @@ class SoakRun(JobRun):
             self._kept += line["kept"]
             self._lost += [GroupId(bytes.fromhex(group)) for group in line["lost"]]
 
-    # ---- the end
-
     def _count(self, watch: Watch, faults: Faults) -> None:
         assert isinstance(faults, SoakFaults)
         super()._count(watch, faults)
         self.note_losses(self._lost, self._kept, faults.risks)
 
     def note_losses(self, lost: Sequence[GroupId], kept: int, risks: Mapping[GroupId, str]) -> None:
-        """Of `kept` groups that were put and held, these are gone.
+        """Report the `lost` groups out of `held_count` held ones, and fail on an unexplained loss.
 
-        `risks`: the rule by which one may be.
+        `risks` gives the allowed cause for each group that may be lost.
         """
         by_rule = Counter(risks.get(group, "") for group in lost)
         self.report.losses = {"acknowledged and held": kept} | {

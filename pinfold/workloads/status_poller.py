@@ -1,8 +1,7 @@
-"""What the directory says of itself while a job runs: counters over all its terms, fill of the
-tiers, nodes, sessions.
+"""Polling of the directory's status during a workload: counters, tier usage, nodes and sessions.
 
-Counters are soft state and begin anew with each term; a `Watch` keeps the last that each term has
-told and adds them up.
+Counters are not durable and reset with each term, so `StatusPoller` keeps the last values of each
+term and sums them.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ ANSWER_MS: Final = 1_000
 
 
 class Watch:
-    """Asks for the status a few times a second, in a thread of its own, from `start` to `stop`."""
+    """A thread that polls the directory's status several times a second, from `start` to `stop`."""
 
     def __init__(self, endpoint: str, key: Path | None = None) -> None:
         self._key = client_key(key) if key else None
@@ -44,7 +43,7 @@ class Watch:
         self._thread.join(10)
 
     def look(self) -> StatusReport | None:
-        """One question now; None when nobody answers."""
+        """Query the status once. Return None if the directory does not respond with a report."""
         try:
             told = probe.ask(self.endpoint, Status, ANSWER_MS, self._key)
         except probe.NoAnswer:
@@ -57,7 +56,7 @@ class Watch:
         return told.answer
 
     def counters(self) -> dict[str, int]:
-        """Summed over the terms."""
+        """Return the directory's counters, summed over all terms."""
         total: dict[str, int] = {}
         with self._lock:
             for counters in self.terms.values():
@@ -65,7 +64,7 @@ class Watch:
         return total
 
     def fill(self) -> dict[str, float]:
-        """By tier, share of 1, over all nodes; `remote` is the stores'."""
+        """Return each tier's used fraction over all nodes. `remote` covers the shared stores."""
         latest = self.latest
         if latest is None:
             return {}
@@ -82,7 +81,7 @@ class Watch:
         return {tier: round(used[tier] / slots, 4) for tier, slots in room.items() if slots}
 
     def wait_for(self, what: str, check: Callable[[StatusReport], bool], timeout_s: float) -> None:
-        """Until the directory's status passes. Raises WorldError."""
+        """Poll until the status satisfies `check`. Raises WorldError on timeout."""
         until = time.monotonic() + timeout_s
         while time.monotonic() < until and not self._stop.is_set():
             found = self.look()

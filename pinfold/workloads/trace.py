@@ -28,13 +28,13 @@ from attrs import define, evolve
 from pinfold.core.errors import PinfoldError
 
 BLOCK_TOKENS: Final = 512
-"""Tokens of the prompt behind one hash id; the last block of a prompt may have fewer."""
+"""Prompt tokens per hash ID. The last block of a prompt may have fewer."""
 
 LINE_BYTES_MAX: Final = 1 << 20
-"""The longest line that is read: about 100,000 hash ids, or a prompt of 50 million tokens."""
+"""The longest accepted line: about 100,000 hash IDs, or a prompt of 50 million tokens."""
 
 INT_MAX: Final = (1 << 63) - 1
-"""The largest number in a trace, so that it fits every wire and store."""
+"""The largest number allowed in a trace, so that it fits every message and store format."""
 
 NO_TIME: Final = -1
 """The timestamp of a request that has none."""
@@ -74,10 +74,10 @@ class TraceError(PinfoldError):
 
 @define(frozen=True)
 class TraceRequest:
-    """One request.
+    """One request of a trace.
 
-    `timestamp_ms` only orders requests, lengths are in tokens (0: not given), `hash_ids` in prefix
-    order.
+    `timestamp_ms` only orders requests. Lengths are in tokens, and 0 means not given. `hash_ids` is
+    in prefix order.
     """
 
     timestamp_ms: float
@@ -91,11 +91,10 @@ class TraceRequest:
 def read_trace(
     path: str | Path, requests: int | None = None, block_tokens: int = 0
 ) -> Iterator[TraceRequest]:
-    """Yield the first `requests` requests (None: all) in file order, with chained IDs: equal IDs
-    mean equal prefixes.
+    """Yield the first `requests` requests (None: all) in file order.
 
-    `block_tokens` 0 infers the block size. Raises `TraceError` if the file is unreadable or empty,
-    or a line is invalid.
+    Hash IDs are chained, so equal IDs mean equal prefixes. A `block_tokens` of 0 infers the block
+    size. Raises `TraceError` if the file is unreadable or empty, or a line is invalid.
     """
     file = str(path)
     parsed = (
@@ -119,7 +118,7 @@ def read_trace(
 
 
 def in_time_order(requests: Iterable[TraceRequest]) -> list[TraceRequest]:
-    """Sort by timestamp. A request without one stays behind its predecessor in the file."""
+    """Sort requests by timestamp. A request without one stays after its predecessor in the file."""
     timed = list[TraceRequest]()
     for one in requests:
         timed.append(
@@ -131,9 +130,7 @@ def in_time_order(requests: Iterable[TraceRequest]) -> list[TraceRequest]:
 
 
 def _infer_block_tokens(file: str, sample: Sequence[tuple[int, TraceRequest]]) -> int:
-    """The block size that explains every request's number of hashes, or 0 if several are
-    plausible.
-    """
+    """Return the block size that fits every request's hash count, or 0 if it is ambiguous."""
     low, high = 1, INT_MAX
     sized = [
         (number, one.input_length, len(one.hash_ids)) for number, one in sample if one.input_length
@@ -162,8 +159,10 @@ def _infer_block_tokens(file: str, sample: Sequence[tuple[int, TraceRequest]]) -
 
 
 def _chained(ids: tuple[int, ...], parents: dict[int, int]) -> tuple[int, ...]:
-    """Keep each ID under the prefix where it first appeared, and derive a new one under any other
-    prefix.
+    """Make hash IDs unique to their prefix.
+
+    An ID is kept under the prefix where it first appeared. Under any other prefix, a new ID is
+    derived.
     """
     found, parent = list[int](), -1
     for one in ids:
@@ -177,7 +176,7 @@ def _digest(value: object) -> int:
 
 
 def _open(file: str, stack: ExitStack) -> TextIOWrapper:
-    """Detect compression and encoding from the content, and reject other formats by name."""
+    """Open a trace, detecting compression and encoding, and reject other formats by name."""
     stream = stack.enter_context(open(file, "rb"))  # noqa: SIM115
     for magic, decompress in _DECOMPRESSORS.items():
         if stream.peek().startswith(magic):
@@ -199,7 +198,7 @@ def _open(file: str, stack: ExitStack) -> TextIOWrapper:
 
 
 def _lines(file: str) -> Iterator[tuple[int, bytes]]:
-    """Numbered non-blank lines in UTF-8. An overlong line is never read whole."""
+    """Yield the numbered non-blank lines as UTF-8, without reading an overlong line whole."""
     number = 0
     try:
         with ExitStack() as stack:
@@ -228,9 +227,7 @@ def _lines(file: str) -> Iterator[tuple[int, bytes]]:
 
 
 def parse_request(line: bytes, file: str, number: int) -> TraceRequest:
-    """The request on line `number` of `file`; fields that the format does not have are passed over.
-    Raises `TraceError`.
-    """
+    """Parse line `number` of `file`, ignoring unknown fields. Raises `TraceError`."""
 
     def wrong(what: str) -> TraceError:
         return TraceError(file, number, what)
@@ -264,7 +261,7 @@ def parse_request(line: bytes, file: str, number: int) -> TraceRequest:
 
 
 def _number(value: Any) -> Any:
-    """Undo what exporters do to numbers: null for 0, quotes, and 7.0 for 7."""
+    """Normalize a number as exporters write it: null for 0, in quotes, or 7.0 for 7."""
     if isinstance(value, str):
         with suppress(ValueError):
             value = float(value)
@@ -296,7 +293,7 @@ def _time(given: object, wrong: Callable[[str], TraceError]) -> float:
 
 
 def _is_count(value: object) -> bool:
-    return type(value) is int and 0 <= value <= INT_MAX  # `True` is an int to isinstance
+    return type(value) is int and 0 <= value <= INT_MAX  # `isinstance` would accept a bool
 
 
 def _show(value: object) -> str:
@@ -305,9 +302,7 @@ def _show(value: object) -> str:
 
 
 def to_line(request: TraceRequest) -> str:
-    """The request as a line of a trace, with its end; what `read_trace` reads back as an equal
-    request.
-    """
+    """Format a request as a newline-terminated trace line that `read_trace` parses back."""
     return (
         json.dumps(
             {

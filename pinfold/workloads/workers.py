@@ -1,8 +1,7 @@
-"""The processes of a job that ask things of the cluster: clients and a mover, with their pipes and
-what they are doing.
+"""A workload's worker processes (clients and helpers), controlled by JSON lines over pipes.
 
-team.add(Worker.start("c1", "pinfold.workloads.client", {...}))
-for worker, line in team.poll(0.2): ...       # (worker, None): it has ended
+pool.add(Worker.start("c1", "pinfold.workloads.client", {...}))
+for worker, message in pool.poll(0.2): ...  # None: the worker has exited
 """
 
 from __future__ import annotations
@@ -25,15 +24,16 @@ from pinfold.workloads import generator
 from pinfold.workloads.trace import TraceRequest, in_time_order, read_trace
 
 END_S: Final = 20.0
-"""How long a worker that was killed may take to be gone."""
+"""How long a killed worker may take to exit."""
 
 
 @define(eq=False)
 class Worker:
-    """One process.
+    """One worker process: a client, or a helper such as the mover.
 
-    `serving`: the request that it works on, as far as it has told. `task`: the word for what a
-    helper is to do beside the clients; it is `owed` so much of it.
+    - `serving`: the request (for a helper, the amount of work) in progress; None when idle.
+    - `task`: the JSON key of a helper's work messages; "" for a client.
+    - `backlog`: the units of work not yet sent to a helper.
     """
 
     name: str
@@ -47,7 +47,7 @@ class Worker:
 
     @classmethod
     def start(cls, name: str, module: str, job: dict[str, Any], log: Path, task: str = "") -> Self:
-        """Start `python -m module` and tell it its job. What it says on stderr goes to `log`."""
+        """Start `python -m module` and send it `options`. Its stderr goes to `log`."""
         with log.open("ab") as stderr:
             process = subprocess.Popen(
                 [sys.executable, "-P", "-m", module],
@@ -63,22 +63,25 @@ class Worker:
 
     @staticmethod
     def environment() -> dict[str, str]:
-        """Ours; the child imports the pinfold that we are."""
+        """Return this process's environment, set up so that a child imports the same pinfold."""
         root = str(Path(__file__).resolve().parents[2])
         path = os.pathsep.join(filter(None, (root, os.environ.get("PYTHONPATH", ""))))
         return os.environ | {"PYTHONPATH": path}
 
     def tell(self, line: dict[str, Any]) -> None:
-        """Hand it a line. One that has ended does not hear it: its end is told by `Team.poll`."""
+        """Send a message to the worker.
+
+        If the worker has exited, the message is dropped, and `WorkerPool.poll` reports the exit.
+        """
         assert self.process.stdin is not None
         with suppress(BrokenPipeError):
             self.process.stdin.write(json.dumps(line).encode() + b"\n")
             self.process.stdin.flush()
 
     def help(self) -> None:
-        """It is owed one more.
+        """Add one unit of work to a helper's backlog, and send the backlog if the helper is idle.
 
-        It is told when it has nothing to do: a pipe that nobody reads would stop us.
+        Writing to a busy helper could fill its pipe and block the runner.
         """
         self.owed += 1
         if self.serving is None:
@@ -86,7 +89,7 @@ class Worker:
             self.serving, self.owed = self.owed, 0
 
     def lines(self) -> Iterator[dict[str, Any] | None]:
-        """What it has said, each line; None at its end."""
+        """Yield the worker's new messages, and None once its stdout closes."""
         assert self.process.stdout is not None
         found = os.read(self.process.stdout.fileno(), 1 << 16)
         self._buffer += found
@@ -97,7 +100,7 @@ class Worker:
             yield None
 
     def last_words(self) -> str:
-        """The last lines of what it said on stderr."""
+        """Return the last lines of the worker's stderr, or "" if the log is unreadable."""
         try:
             return " | ".join(
                 self.log.read_text(encoding="utf-8", errors="replace").splitlines()[-3:]
@@ -107,7 +110,7 @@ class Worker:
 
 
 class Team:
-    """See the module. For the thread that made it."""
+    """A set of worker processes that are polled together. Use it only from the creating thread."""
 
     def __init__(self) -> None:
         self.workers: list[Worker] = []
@@ -120,7 +123,7 @@ class Team:
         return worker
 
     def poll(self, timeout_s: float) -> list[tuple[Worker, dict[str, Any] | None]]:
-        """What was said. A worker whose end is told is no longer of the team."""
+        """Return the workers' new messages. An exited worker yields None and leaves the pool."""
         said: list[tuple[Worker, dict[str, Any] | None]] = []
         for key, _ in self._selector.select(timeout_s):
             worker: Worker = key.data
@@ -131,15 +134,15 @@ class Team:
         return said
 
     def kill(self, worker: Worker) -> None:
-        """SIGKILL, and wait until it is gone."""
+        """Kill a worker with SIGKILL and wait for it to exit."""
         self._forget(worker)
         worker.process.kill()
         worker.process.wait(END_S)
 
     def dismiss(self, timeout_s: float) -> list[tuple[Worker, dict[str, Any] | None]]:
-        """Tell all that there is nothing more to do, and wait until they have left.
+        """Close every worker's stdin, wait for all to exit, and return their last messages.
 
-        Raises WorldError for one that does not.
+        Raises WorldError if a worker does not exit in time.
         """
         said = []
         for worker in self.workers:
@@ -153,7 +156,7 @@ class Team:
         return said
 
     def end(self) -> None:
-        """End what still runs, however."""
+        """Kill all remaining workers and close the pool."""
         for worker in list(self.workers):
             self.kill(worker)
         self._selector.close()
@@ -164,25 +167,25 @@ class Team:
         self._selector.unregister(worker.process.stdout)
         self.workers.remove(worker)
         worker.process.stdout.close()
-        with suppress(BrokenPipeError):  # what it was told last, nobody will read
+        with suppress(BrokenPipeError):  # the last message may be unread
             worker.process.stdin.close()
 
 
 def lines() -> Iterator[dict[str, Any]]:
-    """What the parent says, until it closes the pipe or is gone."""
+    """Yield the parent's messages until it closes the pipe or exits."""
     for line in sys.stdin.buffer:
         found: dict[str, Any] = json.loads(line)
         yield found
 
 
 def say(what: dict[str, Any]) -> None:
-    """Write one line to the parent. If the parent is gone this raises, and the process ends."""
+    """Send a message to the parent. If the parent has exited, the error ends this process."""
     sys.stdout.write(json.dumps(what) + "\n")
     sys.stdout.flush()
 
 
 def load_requests(trace: str, seed: int, requests: int | None) -> list[TraceRequest]:
-    """The first `requests` (None: all) of file `trace`; "": as many from the generator.
+    """Load the first `requests` requests (None: all) of a trace, or generate them if `trace` is "".
 
     Raises TraceError.
     """
@@ -194,5 +197,5 @@ def load_requests(trace: str, seed: int, requests: int | None) -> list[TraceRequ
 
 
 def distinct_blocks(requests: Sequence[TraceRequest]) -> int:
-    """Blocks that differ: what an unbounded cache with one-block groups would end up with."""
+    """Count the distinct blocks, all of which an unbounded cache of one-block groups would hold."""
     return len(set().union(*(request.hash_ids for request in requests)))
