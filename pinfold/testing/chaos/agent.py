@@ -1,5 +1,6 @@
-"""Routes a process's connections to the cluster through the relay, and turns off Unix sockets and
-shared memory for them.
+"""The per-process agent, which routes connections to the cluster through the relay.
+
+It also disables Unix sockets and shared memory for those connections.
 """
 
 from __future__ import annotations
@@ -19,8 +20,9 @@ from pinfold.testing.chaos.storage import StorageFaults
 from pinfold.transport.resolver import Resolver
 
 ACTOR: Final[ContextVar[str | None]] = ContextVar("actor", default=None)
-"""Overrides the process's name for the connections of one thread. "" exempts them from all
-faults.
+"""The name under which one thread's connections are subject to faults.
+
+None uses the process's name, and "" exempts the connections from all faults.
 """
 
 SITECUSTOMIZE: Final = """\
@@ -28,15 +30,17 @@ import importlib.machinery, os, runpy, sys
 from pinfold.testing.chaos.agent import install
 here = os.path.dirname(__file__)
 install(here)
-shadowed = importlib.machinery.PathFinder.find_spec("sitecustomize", [path for path in sys.path if path != here])
+shadowed = importlib.machinery.PathFinder.find_spec("sitecustomize", \
+[path for path in sys.path if path != here])
 if shadowed is not None:
     runpy.run_path(shadowed.origin)
 """
 
 
 class Agent(Resolver):
-    """Becomes the process's resolver. Addresses outside the cluster are left to the previous
-    one.
+    """A resolver that installs itself in the process and maps cluster addresses to relay ports.
+
+    Other addresses go to the previous resolver.
     """
 
     def __init__(self, rules: Rules, name: str) -> None:
@@ -83,6 +87,7 @@ class Agent(Resolver):
         return "", port and str(self.relayed(*route[:2], int(port)))
 
     def _route(self, address: str) -> tuple[str, str, int] | None:
+        """Return an address's (source, target, port); None if exempt or outside the cluster."""
         actor = ACTOR.get()
         for target, port in self._rules.ports.items():
             if actor != "" and address in (f"tcp://{HOST}:{port}", f"tcp://localhost:{port}"):
@@ -91,10 +96,10 @@ class Agent(Resolver):
 
 
 def install(folder: str) -> None:
-    """Called at interpreter start-up. `folder` is named after the process."""
+    """Install the fault hooks at interpreter startup. `folder` is named after the process."""
     own = Path(folder)
     rules = Rules(own.parents[1])
     Agent(rules, own.name)
     StorageFaults(rules, own.name).install()
     (own / "installed").touch()
-    atexit.register(time.sleep, REFUSAL_S)  # the relay forwards the last messages
+    atexit.register(time.sleep, REFUSAL_S)  # let the relay forward the last messages

@@ -48,8 +48,9 @@ class InjectedFault:
 
 
 class ChaosCluster(LocalCluster):
-    """A cluster of real processes on loopback, with fault injection. Use it as a context manager,
-    from one thread at a time.
+    """A cluster of real processes on loopback, with fault injection.
+
+    Use it as a context manager, from one thread at a time.
 
     Faults address processes by name: `"directory"`, a node, `"client"` (this process), or a name
     given to `connect` or `spawn`. `"*"` means all others. An unknown name raises ValueError.
@@ -65,8 +66,6 @@ class ChaosCluster(LocalCluster):
         self._connections: list[Connection] = []
         self._agent: Agent | None = None
 
-    # ---- network faults
-
     def partition(self, a: Names, b: Names = ANY, *, one_way: bool = False) -> InjectedFault:
         """Block all traffic between `a` and `b`.
 
@@ -78,16 +77,18 @@ class ChaosCluster(LocalCluster):
     def latency(
         self, a: Names, b: Names = ANY, *, ms: float, one_way: bool = False
     ) -> InjectedFault:
-        """Delay the traffic between `a` and `b` by `ms` in each direction, or only from `a` to
-        `b`.
+        """Delay traffic between `a` and `b` by `ms` in each direction.
+
+        With `one_way`, delay only the traffic from `a` to `b`.
         """
         return self._network("latency", a, b, _positive("ms", ms) / 1_000, one_way)
 
     def limit_bandwidth(
         self, a: Names, b: Names = ANY, *, bytes_per_s: float, one_way: bool = False
     ) -> InjectedFault:
-        """Limit the traffic between each pair of processes in each direction, or only from `a` to
-        `b`.
+        """Limit the bandwidth between each pair of processes, in each direction.
+
+        With `one_way`, limit only the traffic from `a` to `b`.
         """
         return self._network("bandwidth", a, b, _positive("bytes_per_s", bytes_per_s), one_way)
 
@@ -98,11 +99,10 @@ class ChaosCluster(LocalCluster):
         """
         return self._network("dns", ANY, name, _positive("ms", ms) / 1_000, True)
 
-    # ---- storage faults
-
     def slow_disk(self, name: str, *, ms: float, seen_by: Names = ANY) -> InjectedFault:
-        """Delay each read, write, sync and listing of a process's disk, or of a shared store, by
-        `ms`.
+        """Slow down a process's disk or a shared store.
+
+        Each read, write, sync and listing is delayed by `ms`.
         """
         return self._storage("slow", name, seen_by, _positive("ms", ms) / 1_000)
 
@@ -121,8 +121,9 @@ class ChaosCluster(LocalCluster):
         return self._storage("full", name, seen_by)
 
     def heal(self) -> None:
-        """End all faults, resume paused processes, restart killed ones, and wait until all nodes
-        are ready.
+        """End all faults and wait until all nodes are ready.
+
+        Paused processes are resumed, and killed ones are restarted.
         """
         self._active.clear()
         self._publish()
@@ -135,12 +136,10 @@ class ChaosCluster(LocalCluster):
                 self.restart(member.name)
         self.wait_ready(self.nodes)
 
-    # ---- applications
-
     def connect(
         self, name: str = CLIENT, *, endpoints: Sequence[str] = (), **config: Any
     ) -> Connection:
-        """Open a connection that faults know as `name`.
+        """Open a connection that faults can target as `name`.
 
         It is closed with the cluster. `config` is as for `pinfold.connect`.
         """
@@ -157,8 +156,9 @@ class ChaosCluster(LocalCluster):
         return self._connections[-1]
 
     def environment(self, name: str = CLIENT) -> dict[str, str]:
-        """The environment for a Python process that you start yourself, so that faults know it and
-        its children as `name`.
+        """Return the environment for a Python process that you start yourself.
+
+        Faults can then target the process and its children as `name`.
         """
         self._add_client(name)
         folder = self._folder / "agents" / name
@@ -169,9 +169,10 @@ class ChaosCluster(LocalCluster):
         return environment | {"PYTHONPATH": f"{folder}{os.pathsep}{environment['PYTHONPATH']}"}
 
     def spawn(self, name: str, command: Sequence[str | Path], *, port: int = 0) -> Member:
-        """Start any program as the process `name`, and wait until it listens on loopback `port`, if
-        given. Its disk is the folder `data / name`. May be called before `start`, for a service
-        that the cluster needs.
+        """Start any program as the process `name`, and wait until it listens on `port`, if given.
+
+        The port is on loopback, and the process's disk is the folder `data / name`. May be called
+        before `start`, for a service that the cluster needs.
         """
         self._prepare()
         if name in self._members or name in self._spawned:
@@ -183,9 +184,10 @@ class ChaosCluster(LocalCluster):
         return self.restart(name)
 
     def address(self, target: str, *, source: str = CLIENT, port: int = 0) -> str:
-        """`HOST:PORT` at which `source` reaches `target` subject to network faults, for protocols
-        other than pinfold's. `port` is needed for a second port of `target`, or before it is
-        spawned.
+        """Return the `HOST:PORT` at which `source` reaches `target`, subject to network faults.
+
+        Use it for protocols other than pinfold's. `port` is needed for a second port of `target`,
+        or before `target` is spawned.
         """
         self._prepare()
         assert self._agent is not None
@@ -197,15 +199,13 @@ class ChaosCluster(LocalCluster):
         self._publish()
         return f"{HOST}:{self._agent.relayed(source, target, port or self._ports[target])}"
 
-    # ---- observation, exempt from network faults
-
     def status(self, timeout_ms: int = 5_000) -> StatusReport:
-        """The directory's status report. Network faults do not apply to this query."""
+        """Return the directory's status report. Network faults do not apply to this query."""
         with exempt():
             return probe.status(self.endpoint, timeout_ms, self._key)
 
     def leader(self) -> str:
-        """The name of the directory that serves now. Waits for an election."""
+        """Return the name of the current leader directory, waiting for an election if necessary."""
         with exempt():
             return super().leader()
 
@@ -226,12 +226,12 @@ class ChaosCluster(LocalCluster):
             super().wait_ready(names, timeout_ms)
 
     def figures(self) -> dict[str, Flat | None]:
-        """The counters of each server, or None for one that does not respond."""
+        """Return each server's counters, or None for a server that does not respond."""
         with exempt():
             return super().figures()
 
     def member(self, name: str) -> Member:
-        """The process called `name`, with its `pid`, `endpoint`, `exit_code` and `log_file`."""
+        """Return the process `name`, with its `pid`, `endpoint`, `exit_code` and `log_file`."""
         members = self._members | self._spawned
         return members[_known(name, members)]
 
@@ -251,8 +251,6 @@ class ChaosCluster(LocalCluster):
             super().stop()
             if agent is not None:
                 agent.close()
-
-    # ---- internals
 
     def _prepare(self) -> None:
         if self._agent is None:
@@ -293,7 +291,7 @@ class ChaosCluster(LocalCluster):
     def _signal(self, member: Member, number: int) -> None:
         if pid := member.pid:
             with suppress(ProcessLookupError):
-                # Each member leads its own group, so this includes its workers.
+                # Each process leads its own process group, so the signal also reaches its children.
                 os.killpg(pid, number)
 
     def _await_up(self, member: Member) -> None:
@@ -321,7 +319,8 @@ class ChaosCluster(LocalCluster):
 
     def _network(self, kind: str, a: Names, b: Names, value: float, one_way: bool) -> InjectedFault:
         sources, targets = self._names(a), self._names(b)
-        # The members of a group stay connected to each other.
+        # Expand "*" to the unlisted processes only, so that those on one side stay connected to
+        # each other.
         if ANY in sources + targets and len(sources + targets) > 2:
             others = sorted(self._clients - {*sources, *targets})
             sources, targets = (others if ANY in side else side for side in (sources, targets))

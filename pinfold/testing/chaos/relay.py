@@ -1,7 +1,7 @@
 """A loopback TCP relay that stalls, delays and throttles connections.
 
-A partition stalls data and does not reset connections, like a network that drops packets: TCP
-delivers the data after it heals.
+Like a network that drops packets, a partition stalls data without resetting connections. TCP
+delivers the data after the partition heals.
 """
 
 from __future__ import annotations
@@ -20,15 +20,16 @@ CHUNK_BYTES: Final = 128 << 10
 CHUNKS_MAX: Final = 64
 """Chunks in flight in one direction of a connection. Beyond that, the sender feels backpressure."""
 REFUSAL_S: Final = 0.1
-"""Delay before closing a connection to a dead server. The relay has accepted it, so the peer would
-retry without backoff.
+"""The delay before closing a connection to a dead server.
+
+The relay has already accepted the connection, so the peer would otherwise retry without backoff.
 """
 SLICE_S: Final = 0.05
-"""A bandwidth limit sends this much of a second's bytes at once."""
+"""The time slice of a bandwidth limit: this many seconds' worth of bytes is sent at once."""
 
 
 class Relay:
-    """Serves all relayed connections of one process in one thread."""
+    """A TCP relay that serves all of one process's relayed connections in one thread."""
 
     def __init__(self, rules: Rules) -> None:
         self._rules = rules
@@ -40,7 +41,7 @@ class Relay:
         self._thread.start()
 
     def port(self, source: str, target: str, port: int) -> int:
-        """The port at which `source` reaches `port` of `target`."""
+        """Return the relay port through which `source` reaches `port` of `target`."""
         with self._lock:
             if self._loop.is_closed():
                 return port
@@ -83,7 +84,7 @@ class Relay:
                 end.setblocking(False)
                 end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             while self._rules.values("cut", source, target):
-                # No longer ESTABLISHED.
+                # Give up if the connecting side's socket is no longer ESTABLISHED.
                 if near.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1) != b"\x01":
                     return
                 await asyncio.sleep(POLL_S)
@@ -102,7 +103,7 @@ class Relay:
                     tasks.create_task(self._write(writer, chunks, (source, target), path))
 
     async def _read(self, end: socket.socket, chunks: asyncio.Queue[tuple[float, bytes]]) -> None:
-        # A new one for each read would fragment the heap.
+        # Reuse one buffer, because allocating one per read would fragment the heap.
         buffer = memoryview(bytearray(CHUNK_BYTES))
         with suppress(OSError):
             while count := await self._loop.sock_recv_into(end, buffer):
@@ -116,18 +117,19 @@ class Relay:
         connection: tuple[str, str],
         path: tuple[str, str],
     ) -> None:
-        """`connection`: the process that opened it, then the server.
+        """Forward queued chunks to a socket, applying latency, partitions and bandwidth limits.
 
-        `path`: the sender, then the receiver.
+        `connection` is (connecting process, server), and `path` is (sender, receiver).
         """
         rules = self._rules
         while True:
             read_at, data = await chunks.get()
             while (left := read_at + sum(rules.values("latency", *path)) - time.monotonic()) > 0:  # noqa: ASYNC110
                 await asyncio.sleep(min(left, POLL_S))
-            while self._is_cut(connection, path):  # noqa: ASYNC110  another process changes the rules
+            # Poll, because another process changes the rules.
+            while self._is_cut(connection, path):  # noqa: ASYNC110
                 await asyncio.sleep(POLL_S)
-            # The reader of this socket sees the failure too, and passes it on.
+            # Ignore a send error: this socket's reading task also sees and propagates it.
             with suppress(OSError):
                 await self._send(end, memoryview(data), path)
                 if not data:
@@ -136,7 +138,10 @@ class Relay:
                 return
 
     def _is_cut(self, connection: tuple[str, str], path: tuple[str, str]) -> bool:
-        """No connection is ever opened to a client, so a cut towards it blocks the responses."""
+        """Return whether a partition blocks this direction of a connection.
+
+        Clients never accept connections, so a partition toward a client blocks its responses.
+        """
         rules = self._rules
         return bool(
             rules.values("cut", *connection)

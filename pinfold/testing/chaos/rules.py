@@ -1,6 +1,4 @@
-"""The active faults and the cluster's layout, shared between the controller and its processes
-through a file.
-"""
+"""The active faults and server ports, which the controller shares with its processes in a file."""
 
 from __future__ import annotations
 
@@ -18,7 +16,7 @@ _STAMP_BYTES: Final = 8
 
 
 class Rule(NamedTuple):
-    """One fault of process `source`.
+    """One fault that applies to the process `source`.
 
     `target` is a process for network faults, and a folder for storage faults.
     """
@@ -30,8 +28,10 @@ class Rule(NamedTuple):
 
 
 class Rules:
-    """A change takes effect in all processes before `publish` returns: readers check a stamp in
-    shared memory at each use.
+    """The active fault rules, shared by all processes of a cluster.
+
+    A change takes effect everywhere before `publish` returns, because readers check a stamp in
+    shared memory on each use.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -58,13 +58,14 @@ class Rules:
 
     @property
     def ports(self) -> dict[str, int]:
-        """The loopback port of each process that listens."""
+        """The loopback port of each listening process."""
         return self._load()[2]
 
     def of(self, source: str) -> list[Rule]:
         return [rule for rule in self._load()[1] if rule.source in (source, ANY)]
 
     def values(self, kind: str, source: str, target: str) -> list[float]:
+        """Return the value of each rule of `kind` that applies from `source` to `target`."""
         return [
             rule.value
             for rule in self.of(source)

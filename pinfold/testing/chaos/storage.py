@@ -1,6 +1,4 @@
-"""Applies slow, hung and full storage to one process, by wrapping the file functions of `os` and
-LMDB's commit.
-"""
+"""Slow, hung and full storage for one process, simulated by wrapping `os` and LMDB's commit."""
 
 from __future__ import annotations
 
@@ -28,7 +26,7 @@ TRANSFERS: Final = (
     "listdir",
     "scandir",
 )
-"""Slow storage delays these. Hung storage also blocks `METADATA`."""
+"""The `os` calls that slow storage delays. Hung storage also blocks `METADATA_CALLS`."""
 METADATA: Final = (
     "open",
     "stat",
