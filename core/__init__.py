@@ -6,6 +6,6 @@ only attrs and part of the standard library.
 
 `ids` defines identifiers and enums. `commands`, `requests`, `orders`, `reports` and `answers`
 define the messages, `events` the inputs, `effects` the outputs and `errors` the refusals.
-`directory.table` is the transition table of a group, and `invariants` lists what holds after every
-step.
+`directory.records.table` is the transition table of a group, and `invariants` lists the properties
+that must hold.
 """

@@ -1,5 +1,6 @@
-"""Responses from the directory to clients. Each carries the revision at which it was true, so that
-histories can be checked.
+"""Responses from the directory to clients.
+
+Each carries the revision at which it was true, so that histories can be checked.
 
 `Answered` completes a command and is replayed unchanged for a duplicate. `Told` completes a query
 or session call. Either may contain `Refused`.
@@ -32,7 +33,7 @@ from pinfold.core.reports import Symptom, TierFill
 
 @define
 class Replica:
-    """Another readable copy of a route's group."""
+    """An alternative readable copy of the group that a `Route` refers to."""
 
     copy: CopyId
     node: NodeName
@@ -44,7 +45,7 @@ class Replica:
 class Route:
     """The location of a readable copy.
 
-    If it is stale, `node` responds `StaleCopy`. An empty `address` means a shared store.
+    If the route is stale, `node` responds `StaleCopy`. An empty `address` means a shared store.
     """
 
     group: GroupId
@@ -68,7 +69,10 @@ class Route:
 
 @define
 class Created:
-    """The caller is the writer of `copy` on `node`. `hold` is its pin, if one was requested."""
+    """The caller is now the writer of `copy` on `node`.
+
+    `hold` is the caller's pin on the copy, or None if no pin was requested.
+    """
 
     group: GroupId
     copy: CopyId
@@ -103,7 +107,7 @@ class Exists:
 
 @define
 class Pinned:
-    """A pin was taken. Read using `route`, and release `hold` afterwards."""
+    """A copy was pinned. Read it using `route`, and release `hold` afterwards."""
 
     group: GroupId
     route: Route
@@ -113,11 +117,11 @@ class Pinned:
 
 @define
 class PrefixPinned:
-    """`routes[i]` is pinned by `holds[i]`.
+    """Several groups were pinned, `routes[i]` by `holds[i]`.
 
-    The IDs count up from `hold`, and `Unpin(hold, len(routes))` releases them all. A prefix stops
-    at the first group that cannot be pinned. Without `prefix`, `others` lists those groups and the
-    reasons.
+    The hold IDs count up from `hold`, and `Unpin(hold, len(routes))` releases them all. A prefix
+    stops at the first group that cannot be pinned. Without `prefix`, `others` lists the groups that
+    could not be pinned, with the reasons.
     """
 
     routes: tuple[Route, ...]
@@ -133,7 +137,7 @@ class PrefixPinned:
 
 @define
 class Referred:
-    """A ref was taken. Release `hold` afterwards."""
+    """A ref now protects the group from eviction. Release `hold` afterwards."""
 
     group: GroupId
     hold: HoldId
@@ -181,7 +185,7 @@ class ReplicaAccepted:
     copy: CopyId
     revision: int
     enough: bool = added(False)
-    """The requested number of copies is readable already, so nothing was started."""
+    """True if the requested number of copies is already readable, so no replica was started."""
 
 
 @define
@@ -294,14 +298,11 @@ class Answered:
     answer: ItemAnswer | BatchAnswer
 
 
-# ---- queries and session calls
-
-
 @define
 class SessionOpened:
     """A new session, with sequence numbers from 1.
 
-    `holds` lists its name's existing holds, up to `directory.holds_told_max`.
+    `holds` lists the existing holds of the session's name, up to `directory.holds_told_max`.
     """
 
     session: SessionId
@@ -311,9 +312,9 @@ class SessionOpened:
 
 @define
 class SessionTaken:
-    """The name already has sessions, the newest being `session`.
+    """The requested session name is in use, most recently by `session`.
 
-    To replace them, open again with that ID in `over`.
+    To replace the existing sessions, open again with that ID in `over`.
     """
 
     session: SessionId
@@ -324,8 +325,8 @@ class KeptAlive:
     session: SessionId
     lease_ms: int
     lost: tuple[HoldId, ...]
-    """Holds of this session that have ended as LOST; their records stay until they are released or
-    the session ends.
+    """This session's holds whose data was lost. Their records stay until they are released or the
+    session ends.
     """
 
 
@@ -349,8 +350,10 @@ class Missing:
 
 @define
 class Located:
-    """Routes of the readable prefix and the group that ended it; without `prefix`, all readable and
-    all missing groups.
+    """The result of a `Locate`: routes to readable groups, and the groups that are missing.
+
+    With `prefix`, these are the readable prefix and the group that ended it. Otherwise all
+    requested groups are covered.
     """
 
     routes: tuple[Route, ...]
@@ -359,7 +362,10 @@ class Located:
 
 @define
 class Awaited:
-    """`outcome`: `"readable"`, `"settled"`, `"gone"`, `"drained"`, `"purged"`, or `"timeout"`."""
+    """The result of an `Await`.
+
+    `outcome` is `"readable"`, `"settled"`, `"gone"`, `"drained"`, `"purged"` or `"timeout"`.
+    """
 
     group: GroupId
     outcome: str
@@ -367,12 +373,12 @@ class Awaited:
     epoch: int
     reason: Reason
     waiting_for: str = added("")
-    """After the timeout of a wait for a purge, what the purge waits for."""
+    """If waiting for a purge timed out, a description of what still blocks the purge."""
 
 
 @define
 class CopyLine:
-    """One copy of a group."""
+    """One copy of a group, as listed in `Described`."""
 
     copy: CopyId
     node: NodeName
@@ -385,7 +391,7 @@ class CopyLine:
 
 @define
 class HoldLine:
-    """One pin or ref."""
+    """One pin or ref, as listed in `Described` or `SessionOpened`."""
 
     hold: HoldId
     kind: HoldKind

@@ -1,5 +1,7 @@
-"""A directory and its nodes at one instant, which no message can see: has a node what the record
-says, and is there more?
+"""Consistency audit that compares the directory's metadata with the copies on its nodes.
+
+It finds missing and unrecorded copies. It needs the state of all participants at one instant, which
+no protocol message can provide.
 """
 
 from __future__ import annotations
@@ -29,9 +31,10 @@ from pinfold.core.reports import Condition, InventoryEntry
 
 @define(frozen=True)
 class Finding:
-    """What does not add up.
+    """An inconsistency found by an audit.
 
-    `kind`: `violation`, `orphan_copy`, `missing_copy`, `leaked_hold`, `unsettled`, `passing`.
+    `kind` is `violation`, `orphan_copy`, `missing_copy`, `leaked_hold`, `unsettled` (a group in a
+    transient state) or `passing` (a copy in a transient state).
     """
 
     kind: str
@@ -40,7 +43,7 @@ class Finding:
 
 
 class Holding(Protocol):
-    """A copy as its place knows it: a node's own record of it, or an entry of an inventory."""
+    """A copy as its node or store reports it: a node's own record, or an inventory entry."""
 
     @property
     def condition(self) -> Condition: ...
@@ -55,10 +58,11 @@ def lacking(
     held: Mapping[CopyId, Holding],
     spared: Collection[CopyId] = (),
 ) -> Iterator[Finding]:
-    """What is wrong at `place`.
+    """Yield the recorded copies that `location` lacks, has not verified or holds with wrong data.
 
-    While it is registered, it has every copy that the record counts on, or may count on again:
-    verified, and with the record's bytes. `spared`: copies that somebody has damaged on purpose.
+    A registered node must hold every copy that the directory relies on or may rely on again,
+    verified against the recorded manifest. Copies in `damaged` were corrupted deliberately and are
+    skipped.
     """
     for copy_id, group_id in state.copies_at.get(place, {}).items():
         copy = copy_in(state.copies.get(group_id, NO_COPIES), copy_id)
@@ -89,9 +93,7 @@ def lacking(
 
 
 def unrest(state: DirectoryState) -> Iterator[Finding]:
-    """What the record itself has left to do: holds, groups that are not settled, copies that are
-    coming, going or away.
-    """
+    """Yield the remaining holds, the unsettled groups, and the transient or absent copies."""
     for hold in each(state):
         yield Finding("leaked_hold", "HOLD-2", f"{hold.id} was not released")
     for group in state.groups.values():
@@ -113,10 +115,11 @@ def audit(
     *,
     holds_expected: bool = False,
 ) -> list[Finding]:
-    """Everything that does not add up when nothing moves any more.
+    """Return all inconsistencies of a quiescent cluster.
 
-    `nodes`: the running nodes, each with its whole inventory. A copy that is coming, going or
-    absent is no finding: time alone ends that. Raises `InvariantViolation`.
+    `nodes` maps each running node to its full inventory. Transient and absent copies are not
+    reported, because timers resolve them. Raises `InvariantViolation` if the directory's own state
+    is invalid.
     """
     invariants.check_all(state, config)
     found: list[Finding] = []
@@ -130,7 +133,7 @@ def audit(
 def _more(
     state: DirectoryState, place: NodeName, held: Mapping[CopyId, InventoryEntry]
 ) -> Iterator[Finding]:
-    """At rest nothing lies at a place but what the record lists there, in as many slots."""
+    """Yield the copies at `location` that are unrecorded, or differ in size from their record."""
     listed = state.copies_at.get(place, {})
     for copy_id, entry in held.items():
         if copy_id not in listed:

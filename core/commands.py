@@ -1,9 +1,9 @@
 """Requests from clients to the directory.
 
 **Commands** change state. Each is sent in a numbered `Command` and applied exactly once, in order
-per session (rule 1). **Session calls** open, renew and close a session's lease. Their token makes
-them idempotent. **Queries** change nothing and can be retried freely. Their token is returned with
-the response.
+per session. **Session calls** open, renew and close a session's lease. Their token makes them
+idempotent. **Queries** change nothing and can be retried freely. Their token is returned with the
+response.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ from pinfold.core.plain import added
 
 @define
 class Spec:
-    """The immutable description of a group. `sizes` are bytes per block, and `block_ids` are in
-    prefix order.
+    """The immutable description of a group.
 
-    `parent` is advisory (eviction prefers leaves). `recompute_cost` and `priority` affect only
-    eviction policies. `checksum` names the block checksum algorithm.
+    `sizes` are bytes per block, and `block_ids` are in prefix order. `parent` is advisory (eviction
+    prefers leaves). `recompute_cost` and `priority` affect only eviction policies. `checksum` names
+    the block checksum algorithm.
     """
 
     group: GroupId
@@ -60,19 +60,17 @@ class Spec:
         return -(-sizes[0] // SLOT_BYTES) if len(sizes) == 1 else slots_of(sizes)
 
 
-# ---- commands
-
-
 @define
 class Create:
-    """Reserve capacity for a new copy and become its only writer. Returns `Created`, `Joined` or
-    `Exists`.
+    """Reserve capacity for a new copy and become its only writer.
 
-    `node` and `tier` are preferences; an empty `node` leaves it to the placement policy. `write_ms`
-    is the write timeout, and `pin` also pins the copy. With a `promise` token, the caller is
-    notified as by `Await` when the write completes or fails. `avoid` names a node that the caller
-    could not write to: another with free capacity is chosen, and this session's write of the group
-    on that node is aborted.
+    Returns `Created`, `Joined` or `Exists`.
+
+    `node` and `tier` are preferences; an empty `node` leaves the choice to the placement policy.
+    `write_ms` is the write timeout, and `pin` also pins the copy. With a `promise` token, the
+    caller is notified as by `Await` when the write completes or fails. `avoid` names a node that
+    the caller could not write to: another with free capacity is chosen, and this session's write of
+    the group on that node is aborted.
     """
 
     spec: Spec
@@ -84,13 +82,13 @@ class Create:
     promise: str = ""
     avoid: NodeName = NodeName("")
     wait: bool = added(False)
-    """The directory may evict for this group and delay its response until the space is free,
-    instead of refusing `NoSpace`.
+    """If true, the directory may evict to fit this group and delay its response until the space is
+    free, instead of refusing with `NoSpace`.
     """
     host: str = added("")
-    """The writer's host, whose nodes placement prefers."""
+    """The writer's host label. Placement prefers nodes on the same host."""
     beside: GroupId | None = added(None)
-    """A group whose node placement prefers, if the spec has no parent."""
+    """If the spec has no parent, placement prefers the node that holds this group."""
     unreachable: tuple[NodeName, ...] = added(())
     """Nodes that the writer cannot reach, or only slowly. They are chosen only if no other has
     space.
@@ -99,10 +97,10 @@ class Create:
 
 @define
 class Pin:
-    """Keep a copy on record (a guard, not a pin, protects access to its memory). `copy` NO_COPY
-    selects any readable copy.
+    """Pin a copy, so that the directory does not free it. Returns `Pinned`.
 
-    `near` is the preferred node to read from. Returns `Pinned`.
+    A pin protects the copy's record; a guard on the node protects access to its memory. If `copy`
+    is NO_COPY, any readable copy is selected. `near` is the preferred node to read from.
     """
 
     group: GroupId
@@ -114,8 +112,10 @@ class Pin:
 
 @define
 class PinPrefix:
-    """Pin the longest readable prefix in one commit, or without `prefix` every group that can be
-    pinned. Returns `PrefixPinned`, which may be empty.
+    """Pin the longest readable prefix of `groups` in one commit.
+
+    Without `prefix`, pin every group that can be pinned. Returns `PrefixPinned`, which may be
+    empty.
     """
 
     groups: tuple[GroupId, ...]
@@ -123,7 +123,7 @@ class PinPrefix:
     near: NodeName = NodeName("")
     prefix: bool = True
     chain: bool = added(False)
-    """As in `Locate`."""
+    """True if the groups are one request's prefix chain (see `Locate.chain`)."""
 
 
 @define
@@ -154,10 +154,10 @@ class Unref:
 
 @define
 class Move:
-    """Migrate the authoritative copy to `target`, a node or shared store. Returns `MoveAccepted`;
-    `Await` reports completion.
+    """Migrate the authoritative copy to `target`, a node or shared store.
 
-    An `expected_epoch` of 0 matches any epoch. A `deadline_ms` of 0 uses the configured deadline.
+    Returns `MoveAccepted`; `Await` reports completion. An `expected_epoch` of 0 matches any epoch.
+    A `deadline_ms` of 0 uses the configured deadline.
     """
 
     group: GroupId
@@ -203,10 +203,10 @@ class DropReplica:
 
 @define
 class Evict:
-    """Evict a group.
+    """Evict a group. Returns `EvictAccepted`.
 
-    With `wait`, a write or holds defer it, and new holds are refused `Leaving`. Returns
-    `EvictAccepted`.
+    With `wait`, the eviction is deferred until the current write and all holds have ended, and new
+    holds are refused with `Leaving`.
     """
 
     group: GroupId
@@ -231,16 +231,16 @@ class Drain:
 
 @define
 class Purge:
-    """Evict all groups of `tenant`, or of its `model`.
+    """Evict all groups of `tenant`, or of its `model`. Returns `PurgeAccepted`.
 
-    Groups that are held, being written or on an unreachable node are deleted when that ends. New
-    groups are refused `Leaving` until all are marked for eviction. Returns `PurgeAccepted`.
+    Groups that are held, being written or on an unreachable node are deleted once that is no longer
+    so. New groups are refused with `Leaving` until all are marked for eviction.
     """
 
     tenant: str
     model: str = ""
     revision: str = added("")
-    """Only this `Key.model_revision`. NAME also matches `NAME#VARIANT`."""
+    """If set, purge only this `Key.model_revision`. NAME also matches `NAME#VARIANT`."""
 
 
 @define
@@ -261,8 +261,9 @@ class SetLimits:
 
 @define
 class Cancel:
-    """Sent with another command's sequence number: returns that command's result, or ensures that
-    it is never applied.
+    """Cancel the command that has the same sequence number.
+
+    Returns that command's result if it was already applied, and otherwise ensures that it never is.
     """
 
 
@@ -288,8 +289,9 @@ Body = (
 
 @define
 class Batch:
-    """Up to `directory.batch_items` commands with one sequence number and one commit, applied in
-    order with one result each.
+    """Several commands that share one sequence number and one commit.
+
+    Up to `directory.batch_items` are applied in order, with one result each.
     """
 
     items: tuple[Body, ...]
@@ -297,9 +299,10 @@ class Batch:
 
 @define
 class Command:
-    """Command `sequence` of `session`.
+    """A command with its `sequence` number in `session`, which is used for deduplication.
 
-    `low` is the lowest unanswered sequence number (rule 1). `trace` is for diagnostics.
+    `low` is the session's lowest unanswered sequence number; the directory discards stored
+    responses below it. `trace` is for diagnostics.
     """
 
     client: Peer
@@ -310,16 +313,13 @@ class Command:
     trace: str = ""
 
 
-# ---- session calls
-
-
 @define
 class OpenSession:
-    """Open a session with a lease of `lease_ms`. Repeating a client's token returns the same
-    session.
+    """Open a session with a lease of `lease_ms`.
 
-    Sessions with the same `name` share their holds. Those with IDs up to `over` are closed, unless
-    `join` is set. Returns `SessionOpened`, or `SessionTaken` if a newer session has the name.
+    Repeating a client's token returns the same session. Sessions with the same `name` share their
+    holds. Those with IDs up to `over` are closed, unless `join` is set. Returns `SessionOpened`, or
+    `SessionTaken` if a newer session has the name.
     """
 
     client: Peer
@@ -347,15 +347,12 @@ class CloseSession:
     everything: bool = False
 
 
-# ---- queries
-
-
 @define
 class Locate:
-    """Look up the routes of groups; with `prefix`, only of the longest readable prefix. Returns
-    `Located`.
+    """Look up the routes of groups. Returns `Located`.
 
-    If `touch` is false, the lookup does not count as an access.
+    With `prefix`, only the longest readable prefix is returned. If `touch` is false, the lookup
+    does not count as an access.
     """
 
     client: Peer
@@ -365,12 +362,12 @@ class Locate:
     touch: bool = True
     near: NodeName = NodeName("")
     chain: bool = added(False)
-    """The groups are one request's prefix chain, which the eviction policy and the usable hit rate
-    count as such.
+    """True if the groups are one request's prefix chain. The eviction policy and the usable hit
+    rate then treat them as a chain.
     """
     prefetch: bool = added(False)
-    """Start loading every group found into memory. A `chain` lookup does so for its usable
-    prefix.
+    """If true, start loading every group found into memory. A `chain` lookup always prefetches its
+    usable prefix.
     """
 
 
@@ -403,10 +400,9 @@ class Describe:
 
 @define
 class ListGroups:
-    """List a page of groups after `after`, in ID order. Filters match exactly, and "" matches all.
-    Returns `Listed`.
+    """List a page of groups after `after`, in ID order. Returns `Listed`.
 
-    The `block` and `request` filters use indexes.
+    Filters match exactly, and "" matches all. The `block` and `request` filters use indexes.
     """
 
     client: Peer
@@ -419,7 +415,7 @@ class ListGroups:
     request: str = ""
     block: str = ""
     revision: str = added("")
-    """Only this `Key.model_revision`. NAME also matches `NAME#VARIANT`."""
+    """If set, list only this `Key.model_revision`. NAME also matches `NAME#VARIANT`."""
 
 
 @define

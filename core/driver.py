@@ -1,13 +1,14 @@
-"""The driver executes a state machine's effects in order on injected ports. It has no clock, thread
-or socket.
+"""The driver, which executes a state machine's effects in order on injected ports.
+
+It has no clock, thread or socket.
 
     driver = Driver(machine, store=store, wire=wire, bytework=tiers)
     driver.handle(event, now)      # step; outputs are buffered
     driver.flush()                 # one commit for all buffered steps, then their outputs in order
 
-Calling `handle` several times before `flush` gives group commit (rule 10). If a commit's outcome is
-unknown, or it fails `COMMIT_TRIES` times, `TermEnded` is raised and no output is sent. Start a new
-state machine from the metadata store.
+Calling `handle` several times before `flush` gives group commit. If a commit's outcome is unknown,
+or it fails `COMMIT_TRIES` times, `TermEnded` is raised and no output is sent. Start a new state
+machine from the metadata store.
 """
 
 from __future__ import annotations
@@ -24,11 +25,11 @@ class Outcome(IntEnum):
     """The outcome of a commit."""
 
     DONE = 0
-    """Atomic and durable."""
+    """The writes were applied atomically and are durable."""
     NOT_DONE = 1
-    """Definitely not applied. The same writes can be retried."""
+    """The writes were definitely not applied, and can be retried."""
     UNKNOWN = 2
-    """Possibly applied, as after a failed fsync or a timeout."""
+    """The writes may have been applied, as after a failed fsync or a timeout."""
 
 
 class Store(Protocol):
@@ -65,8 +66,10 @@ class Machine(Protocol):
 
 
 class TermEnded(PinfoldError):
-    """A commit failed repeatedly or its outcome is unknown, so the state machine must be restarted
-    from the metadata store. `definite` is true if the commit was certainly not applied.
+    """A commit failed repeatedly or its outcome is unknown.
+
+    The state machine must be restarted from the metadata store. `definite` is true if the commit
+    was certainly not applied.
     """
 
     exit_code = 3
@@ -83,7 +86,7 @@ class Driver:
     """
 
     COMMIT_TRIES = 3
-    """Attempts of a commit that was definitely not applied, before the term ends."""
+    """Maximum attempts of a commit that definitely failed. After that, `TermEnded` is raised."""
 
     def __init__(
         self,
@@ -119,7 +122,7 @@ class Driver:
 
     @property
     def holding(self) -> int:
-        """Steps whose outputs wait for `flush`."""
+        """The number of steps whose outputs are buffered until `flush`."""
         return len(self._held)
 
     def flush(self) -> None:

@@ -15,8 +15,6 @@ from pinfold.core.commands import Spec
 from pinfold.core.ids import CopyId, NodeName, Peer, Runs, Tier
 from pinfold.core.requests import Payload
 
-# ---- persist
-
 META: Final = "meta"
 GROUPS: Final = "groups"
 HOLDS: Final = "holds"
@@ -45,19 +43,19 @@ TABLES: Final = (
 )
 
 Write = tuple[str, Any, Any]
-"""`(table, key, record)`: put `record` (an attrs record, or a tuple of plain values) under `key`
-(str, bytes, int or a tuple of int); record None deletes. Later writes of one commit win over
-earlier ones to the same key.
+"""One metadata store write: `(table, key, record)`.
+
+`record` is an attrs record or a tuple of plain values; None deletes the key. `key` is a str, bytes,
+int or tuple of int. Within a commit, the last write to a key wins.
 """
-
-
-# ---- byte work at a node
 
 
 @define
 class Instance:
-    """Where a copy's bytes are inside a node: `slots` in a slab tier, () in tiers that name files
-    by copy id. `place` is the store's name for REMOTE tiers, else "".
+    """The storage location of a copy's data within a node.
+
+    `slots` are the slot ranges in a slab tier, and () in tiers that name files by copy ID. `place`
+    is the shared store's name for REMOTE tiers, and otherwise "".
     """
 
     copy: CopyId
@@ -68,7 +66,7 @@ class Instance:
 
 @define
 class StoreBlocks:
-    """Write buffers into an unpublished instance. Ends in `BlocksStored` or `WorkFailed`."""
+    """Write buffers into an unpublished instance. Completes with `BlocksStored` or `WorkFailed`."""
 
     job: int
     instance: Instance
@@ -82,8 +80,8 @@ class StoreBlocks:
 class VerifyInstance:
     """Reread every block and compute the manifest hash.
 
-    File tiers publish the instance durably if it equals `manifest`. Ends in `InstanceVerified`, or
-    `WorkFailed` (CORRUPT on a mismatch).
+    File tiers publish the instance durably if the hash equals `manifest`. Completes with
+    `InstanceVerified`, or `WorkFailed` (CORRUPT on a mismatch).
     """
 
     job: int
@@ -94,7 +92,7 @@ class VerifyInstance:
 
 @define
 class LoadBlocks:
-    """Read and checksum blocks. Ends in `BlocksLoaded` or `WorkFailed`."""
+    """Read and checksum blocks. Completes with `BlocksLoaded` or `WorkFailed`."""
 
     job: int
     instance: Instance
@@ -104,9 +102,10 @@ class LoadBlocks:
 
 @define
 class CloneInstance:
-    """Make `target` from `source` (other tier, or another copy id when a store is involved),
-    verified against `manifest` and, in file tiers, published durably. Ends in `InstanceCloned` or
-    `WorkFailed`.
+    """Copy the data of instance `source` to `target`, and verify it against `manifest`.
+
+    The target is in another tier, or has another copy ID if a shared store is involved. File tiers
+    publish it durably. Completes with `InstanceCloned` or `WorkFailed`.
     """
 
     job: int
@@ -120,14 +119,14 @@ class CloneInstance:
 class ReleaseInstance:
     """Delete an instance, which must have no remaining readers or writers.
 
-    Releasing a missing instance succeeds. Ends in `InstanceReleased` or `WorkFailed`.
+    Releasing a missing instance succeeds. Completes with `InstanceReleased` or `WorkFailed`.
     """
 
     job: int
     instance: Instance
     term: int = 0
-    """For an object of a shared store, the term that ordered it. The object stays if a later term
-    has fenced the store.
+    """For a shared-store object, the directory term that ordered the deletion. The object is kept
+    if a later term has fenced the store.
     """
 
 
@@ -135,27 +134,24 @@ class ReleaseInstance:
 class ListStore:
     """List the objects of a shared store.
 
-    Those in `sought` are also looked up by name, and their headers are read. Ends in `StoreListed`
-    or `WorkFailed`.
+    Those in `sought` are also looked up by name, and their headers are read. Completes with
+    `StoreListed` or `WorkFailed`.
     """
 
     job: int
     store: NodeName
     sought: tuple[CopyId, ...] = ()
     fence: tuple[int, int] | None = None
-    """A shard and term. Before the listing, that shard's releases of earlier terms must have
-    finished or been disabled.
+    """The `(shard, term)` to fence the store with, or None. Before the listing starts, that shard's
+    deletions from earlier terms must have finished or been disabled.
     """
     page: int = 0
-    """The page to list, from 1. A store may always return the whole listing instead, and must for
-    0.
+    """The page to list, from 1, or 0 for the whole listing. A store may always return the whole
+    listing instead of a page.
     """
 
 
 Transfer = StoreBlocks | VerifyInstance | LoadBlocks | CloneInstance | ReleaseInstance | ListStore
-
-
-# ---- what leaves
 
 
 @define
@@ -193,7 +189,9 @@ class Ready:
     """Responses, which report only durable state (LIN-1)."""
 
     alarm: int | None = None
-    """When the next `Tick` is needed (the caller's clock, in ms). Replaces any earlier alarm."""
+    """When the next `Tick` is needed (the caller's clock, in ms), or None if none is. Replaces any
+    earlier alarm.
+    """
 
 
 NOTHING: Final = Ready()

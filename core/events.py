@@ -16,15 +16,12 @@ from pinfold.core.requests import Payload
 
 @define
 class Tick:
-    """Time has passed; early and late ones are harmless (rule 10)."""
-
-
-# ---- completions of byte work at a node (twins of the effects of the same stem)
+    """A timer event. Early and late ticks are harmless."""
 
 
 @define
 class BlocksStored:
-    """`StoreBlocks` with this `job` is done."""
+    """The `StoreBlocks` operation with this `job` number has completed."""
 
     job: int
     copy: CopyId
@@ -32,9 +29,9 @@ class BlocksStored:
 
 @define
 class InstanceVerified:
-    """`VerifyInstance` is done: `manifest` is the hash of the stored data.
+    """`VerifyInstance` has completed, and `manifest` is the hash of the stored data.
 
-    Durable tiers have published it.
+    Durable tiers have published the instance.
     """
 
     job: int
@@ -54,22 +51,23 @@ class BlocksLoaded:
 
 @define
 class InstanceCloned:
-    """`CloneInstance` has made and verified the new instance; `manifest` is the hash over what was
-    written.
+    """`CloneInstance` has created and verified the new instance.
+
+    `manifest` is the hash of the data that was written.
     """
 
     job: int
     copy: CopyId
     manifest: bytes
     checksums: tuple[int, ...] = ()
-    """Of each block, if the source is a shared store. Without them, the first reads each load the
-    whole group.
+    """The checksum of each block, if the source is a shared store. If empty, reads load the whole
+    group until one has computed the checksums.
     """
 
 
 @define
 class InstanceReleased:
-    """`ReleaseInstance` is done: slots or object are free."""
+    """`ReleaseInstance` has completed: the slots are free, or the object is deleted."""
 
     job: int
     copy: CopyId
@@ -77,23 +75,23 @@ class InstanceReleased:
 
 @define
 class StoreListed:
-    """`ListStore` has seen these objects."""
+    """`ListStore` has completed and found these objects."""
 
     job: int
     store: NodeName
     objects: tuple[CopyId, ...]
     found: tuple[reports.InventoryEntry, ...] = ()
-    """The intact objects among those in `sought`."""
+    """The intact objects among those that `ListStore.sought` asked for."""
     page: int = 0
     more: bool = False
-    """As in `StoreScanned`."""
+    """True if further pages follow. `page` has the same meaning as in `StoreScanned`."""
 
 
 @define
 class WorkFailed:
-    """The work with this `job` has ended without success.
+    """The storage operation with this `job` number has failed.
 
-    `reason`: FAILED, CORRUPT, LOST (no such bytes) or NO_SPACE.
+    `reason` is FAILED, CORRUPT, LOST (the data does not exist) or NO_SPACE.
     """
 
     job: int
@@ -122,15 +120,16 @@ class ProcessExited:
 
 @define
 class RegistrationWithdrawn:
-    """A peer's memory registration is withdrawn: guards owned by it end."""
+    """A peer's memory registration was withdrawn. Its guards are released."""
 
     owner: str
 
 
 @define
 class WriterUncertain:
-    """A late writer to these slots can't be ruled out: they are quarantined until
-    `QuarantineLifted`.
+    """A delayed write may still reach the slots of `copy`.
+
+    Once released, the slots are quarantined until `QuarantineLifted`.
     """
 
     copy: CopyId
@@ -145,9 +144,10 @@ class QuarantineLifted:
 
 @define
 class InstanceFound:
-    """A recovery scan found a published SSD instance, before registration or after an earlier
-    `InstanceUnread`. If `compared` is false, only the header was read, and the data is verified on
-    first read.
+    """A recovery scan found a published SSD instance.
+
+    This occurs before registration, or after an earlier `InstanceUnread`. If `compared` is false,
+    only the header was read, and the data is verified on first read.
     """
 
     copy: CopyId
@@ -156,26 +156,26 @@ class InstanceFound:
     tier: Tier
     compared: bool = True
     checksums: tuple[int, ...] = ()
-    """Of each block. Without them, the first reads each load the whole group."""
+    """The checksum of each block. If empty, reads load the whole group until one has computed the
+    checksums.
+    """
 
 
 @define
 class TierWithdrawn:
-    """A tier is lost with its contents for the rest of this process."""
+    """A tier and its contents are lost until this process exits."""
 
     tier: Tier
 
 
 @define
 class EndAsked:
-    """Shutdown was requested. Data held only in memory is flushed to disk first (rule 12)."""
+    """Shutdown was requested. Data held only in memory is flushed to disk first."""
 
 
 @define
 class InstanceUnread:
-    """The recovery scan before registration could not read an instance, which may still be
-    intact.
-    """
+    """The startup recovery scan could not read an instance, which may still be intact."""
 
     copy: CopyId
     tier: Tier
@@ -202,16 +202,19 @@ class PeerUnreachable:
 
 @define
 class PeerReturned:
-    """A previously unreachable `peer` has completed a handshake. Also only a hint."""
+    """A previously unreachable `peer` has completed a handshake. This is only a hint for
+    retries.
+    """
 
     peer: Peer
 
 
 @define
 class ForTenant:
-    """A message from a client restricted to `tenant`: other tenants' groups are invisible, and
-    session names are per tenant. The receiving event loop adds this wrapper; a client cannot send
-    it.
+    """A message from a client that is restricted to `tenant`.
+
+    Other tenants' groups are invisible, and session names are per tenant. The receiving event loop
+    adds this wrapper; a client cannot send it.
     """
 
     tenant: str

@@ -1,9 +1,8 @@
-"""`evolve` for records: a new record with some fields changed, at about a tenth of the cost of
-`attrs.evolve`.
+"""A fast replacement for `attrs.evolve`, at about a tenth of its cost.
 
-The type checkers see `attrs.evolve`, with its checks of names and types. At run time all fields are
-read in one call and the changed ones replaced by place, since copying records is what machines
-mostly do.
+Copying records dominates the work of the state machines. Type checkers see `attrs.evolve`, and so
+check field names and types. At run time, all fields are read in one call and the changed ones are
+replaced by position.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ else:
     _plans: dict[type, tuple[Any, dict[str, int]]] = {}
 
     def evolve(record, /, **changes):
-        """A copy of `record` with `changes`. Raises `TypeError` for a name that is no field."""
+        """Return a copy of `record` with `changes`. Raises `TypeError` for an unknown field."""
         kind = type(record)
         plan = _plans.get(kind)
         if plan is None:
@@ -35,7 +34,7 @@ else:
 
 
 def _plan(kind: type) -> tuple[Any, dict[str, int]]:
-    """How to read all fields of a class at once, and where each stands in its constructor."""
+    """Return a getter for all fields of a class, and each field's position in its constructor."""
     names = [field.name for field in attrs.fields(kind)]
     if len(names) < 2:
         return (lambda record: [getattr(record, name) for name in names]), {

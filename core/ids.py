@@ -25,19 +25,20 @@ Peer = NewType("Peer", str)
 """A transport address: `directory/0`, `node/n1`, `client/<token>`."""
 
 SessionId = NewType("SessionId", int)
-"""`session_id(shard, revision)` at which the session opened. Never reused within a metadata
-store.
+"""A session's ID, built from its shard and the revision at which it opened (`session_id`). Never
+reused within a metadata store.
 """
 
 GroupId = NewType("GroupId", bytes)
-"""`group_id(key)`: 16 bytes, of which the first two are the same for all groups of a chain
-(`shard_of`).
+"""A group's 16-byte ID, computed by `group_id`. The first two bytes select the shard, and are the
+same for all groups of a chain.
 """
 
 
 class CopyId(NamedTuple):
-    """The permanent ID of one copy of a group: `(shard, revision of its reservation, ordinal)`
-    (COPY-3).
+    """The permanent ID of one copy of a group, never reused (COPY-3).
+
+    `revision` is the directory revision at which the copy was reserved.
     """
 
     shard: int
@@ -99,7 +100,7 @@ def _cell_of(number: int) -> str:
 
 
 COPIES_MAX = 8
-"""Copies of one group that a put may request, or that balancing creates."""
+"""Maximum copies of one group that a put may request, or that load balancing creates."""
 NO_COPY = CopyId(-1, -1, -1)
 """The null copy ID. It is a value rather than `None` so that transition functions keep a fixed
 shape.
@@ -115,7 +116,7 @@ Runs = tuple[tuple[int, int], ...]
 
 def slots_of(sizes: tuple[int, ...]) -> int:
     """Return the number of slots that blocks of these sizes occupy."""
-    if len(sizes) > 1 and sizes.count(sizes[0]) == len(sizes):  # nearly always
+    if len(sizes) > 1 and sizes.count(sizes[0]) == len(sizes):  # common case: equal block sizes
         return -(-sizes[0] // SLOT_BYTES) * len(sizes)
     return sum([-(-size // SLOT_BYTES) for size in sizes])
 
@@ -218,14 +219,15 @@ class Cause(IntEnum):
     DRAIN = 3
 
 
-# Members under names of their own: on Python 3.11 `State.LOCAL` asks the enum's metaclass, at
-# several times a comparison's cost.
+# Module-level aliases for speed: on Python 3.11, `State.LOCAL` goes through the enum's metaclass,
+# which costs several times as much as a comparison.
 WRITING, LOCAL, MIGRATING_OUT, REMOTE, MIGRATING_IN, EVICTING, EVICTED = State
 INCOMING, AUTHORITATIVE, REPLICA, RETIRING, FREEING = Role
 
 
-# Converters. `group_id` hashes the repr of each field, so equal values must have one spelling. A
-# value that has no plain equivalent is kept, and the call that uses it reports it.
+# Field converters. `group_id` hashes the repr of each field, so equal values must have the same
+# repr. A value that cannot be converted is kept unchanged, and the call that uses it reports the
+# error.
 
 
 def _text(value: str) -> str:
@@ -252,9 +254,7 @@ def _range(value: Iterable[int]) -> tuple[int, int]:
 
 
 def _name_of_dtype(dtype: object) -> str:
-    """One name for what libraries spell in their own ways: `torch.float16`, `numpy.float16`,
-    "float16".
-    """
+    """Normalize a dtype: `torch.float16`, `numpy.float16` and "float16" all give "float16"."""
     return str(_text(cast(str, getattr(dtype, "__name__", dtype)))).removeprefix("torch.")
 
 
@@ -273,14 +273,15 @@ class Layout:
     shape: tuple[int, ...] = field(default=(), converter=_shape)
     order: str = field(default="C", converter=_text)
     block_bytes: int = added(4096)
-    """Deprecated, like `checksum`: a value other than the default only makes the key distinct."""
+    """Deprecated, as is `checksum`. A non-default value only changes the group ID."""
     checksum: str = added("crc32")
 
 
 @define(unsafe_hash=True)
 class Key:
-    """The cache key of a block group. Equal keys must mean equal data. Every field contributes to
-    the group ID.
+    """The cache key of a block group.
+
+    Equal keys must mean equal data. Every field contributes to the group ID.
 
     `root` is the prefix of the chain's first group, or "" for the first group itself. A chain's
     groups share one shard. Keys are hashable. NumPy scalars, enums and lists are converted to plain
@@ -302,15 +303,15 @@ class Key:
 
     def __attrs_post_init__(self) -> None:
         if self.root == self.prefix:
-            self.root = ""  # one way to say it, so that equal groups have equal keys
+            self.root = ""  # canonical form, so that equal groups have equal keys
 
 
 def group_id(key: Key) -> GroupId:
-    """Return the 16-byte ID of `key`: 2 bytes hashed from the chain's root and 14 from all fields,
-    quoted so that concatenation cannot make keys collide.
+    """Return the 16-byte ID of `key`: 2 bytes hashed from the chain's root and 14 from all fields.
 
-    `ascii` of strings and integers is unambiguous and the same in every Python version and locale.
-    Fields shared by a chain are hashed once.
+    Fields are quoted, so that concatenation cannot make keys collide. `ascii` of strings and
+    integers is unambiguous and the same in every Python version and locale. Fields shared by a
+    chain are hashed once.
     """
     layout = key.layout
     family = _family(
@@ -333,8 +334,10 @@ def group_id(key: Key) -> GroupId:
 def _member(
     family: blake2b, prefix: str, blocks: int, tokens: tuple[int, int], root: str
 ) -> GroupId:
-    """Cached, because a request names each chunk several times: to look it up, to store it, and as
-    a parent.
+    """Complete a group ID from the hash of the chain's shared fields and the group's own fields.
+
+    Cached, because a request needs each group's ID several times: to look it up, to store it, and
+    as a parent.
     """
     digest = family.copy()
     digest.update(ascii((prefix, blocks, tokens, root)).encode("ascii"))
@@ -362,16 +365,18 @@ def shard_of(group: GroupId, shards: int) -> int:
 def manifest_hash(
     checksum: str | Layout, sizes: tuple[int, ...], checksums: tuple[int, ...]
 ) -> bytes:
-    """Return the 16-byte manifest hash of a sealed copy, computed from the checksum algorithm and
-    each block's size and checksum. Naming the algorithm by a `Layout` is deprecated.
+    """Return the 16-byte manifest hash of a sealed copy.
+
+    It covers the checksum algorithm and each block's size and checksum. Naming the algorithm by a
+    `Layout` is deprecated.
     """
     text = ascii((checksum if isinstance(checksum, str) else checksum.checksum, sizes, checksums))
     return blake2b(text.encode("ascii"), digest_size=16, person=b"pinfold-manif-2").digest()
 
 
 REVISION_BITS: Final = 51
-"""With 2**12 shards a session ID has 63 bits. See `core/directory/recovery/restoration.py` for how
-long revisions fit.
+"""Bits of a session ID that hold the revision. With 2**12 shards, the ID has 63 bits.
+`core/directory/recovery/restoration.py` explains how long revisions fit.
 """
 
 

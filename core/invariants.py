@@ -1,6 +1,4 @@
-"""The invariants, by id: what each says, which functions of the machines state it, and where it is
-checked (`specs/invariants.md`).
-"""
+"""The registry of invariants by ID, with their statements and checks (`specs/invariants.md`)."""
 
 from __future__ import annotations
 
@@ -16,8 +14,11 @@ from pinfold.core.node.invariants import NODE_INVARIANTS
 
 @define(frozen=True)
 class Invariant:
-    """One promise. `checks` are the machines' functions that state it; those without any are
-    properties of histories and runs, and `where` says what checks them."""
+    """One invariant: its statement and how it is checked.
+
+    `checks` are the functions that assert it on a state machine's state. Properties of histories
+    and whole runs have none. `where` describes when, or by which tool, the invariant is checked.
+    """
 
     statement: str
     checks: tuple[Callable[..., None], ...]
@@ -39,12 +40,12 @@ def _listed() -> dict[str, Invariant]:
         "FENCE-1": Invariant(
             "stale orders and stale reports have no effect",
             NODE_INVARIANTS.get("FENCE-1", ()),
-            "node machine; tests",
+            "node state machine; tests",
         ),
         "INV-1": Invariant(
             "no inventory changes a copy ordered after it was taken, except by presence",
             (),
-            "transcripts; cluster machine",
+            "transcripts; Hypothesis cluster model",
         ),
         "COPY-1": Invariant(
             "readable only after verification",
@@ -64,7 +65,7 @@ def _listed() -> dict[str, Invariant]:
         "BYTES-1": Invariant(
             "bytes returned are the bytes sealed",
             NODE_INVARIANTS.get("BYTES-1", ()),
-            "every read in tests and the main job",
+            "every read in tests and the demo workload",
         ),
         "USE-1": Invariant(
             "bytes under a guard are not freed, reused or overwritten",
@@ -82,7 +83,7 @@ def _listed() -> dict[str, Invariant]:
             "whole state",
         ),
         "ONCE-1": Invariant(
-            "a repeated command gives the same answer and no second effect",
+            "a repeated command gets the same response and has no second effect",
             (d.answers_add_up,),
             "whole state; tests",
         ),
@@ -98,7 +99,7 @@ def _listed() -> dict[str, Invariant]:
             "source bytes are freed only after commit, durable FREEING, and release of holds and "
             "guards",
             (d.held_is_not_freed, d.check_progress),
-            "every step; two states; cluster machine",
+            "every step; two states; Hypothesis cluster model",
         ),
         "DUR-1": Invariant(
             "no output is sent before the state that it depends on is durable",
@@ -119,15 +120,17 @@ def _listed() -> dict[str, Invariant]:
         "ROUTE-1": Invariant(
             "a stale route costs bounded attempts and never wrong bytes",
             (),
-            "client tests; main job",
+            "client tests; demo workload",
         ),
         "ANSWER-1": Invariant(
-            "every accepted request and waiter gets exactly one answer within a bound",
+            "every accepted request and waiter gets exactly one response in bounded time",
             (),
-            "client and cluster machines",
+            "Hypothesis client and cluster models",
         ),
         "LIVE-1": Invariant(
-            "once faults stop, every state reaches quiescence", (), "cluster machine; main job"
+            "once faults stop, every state reaches quiescence",
+            (),
+            "Hypothesis cluster model; demo workload",
         ),
         "DET-1": Invariant(
             "same events, times and seed: same states, effects and order",
@@ -135,10 +138,10 @@ def _listed() -> dict[str, Invariant]:
             "digest tests under two hash seeds",
         ),
         "LIN-1": Invariant(
-            "changes are linearizable per group", (), "revision-stamped answers; client tests"
+            "changes are linearizable per group", (), "revision-stamped responses; client tests"
         ),
     }
 
 
 INVARIANTS: Final[dict[str, Invariant]] = _listed()
-"""By id."""
+"""All invariants, by ID."""

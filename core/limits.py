@@ -8,13 +8,13 @@ from typing import Final
 from attrs import define
 
 OTHERS: Final = "*"
-"""In place of a tenant: the default for each tenant."""
+"""The wildcard tenant name, whose limits are the defaults for every tenant."""
 PRIORITIES: Final = ("high", "normal", "low")
 WHOLE: Final = 1_000_000
-"""A tenant's whole read limit. Nodes' demands and shares are parts of it."""
+"""A tenant's whole read limit, in millionths: the unit of nodes' demands and shares."""
 THROTTLED: Final = "tenant_limit"
-"""The `check` of a refusal by a tenant's rate limit. The server is healthy, and keeps the request's
-place in the queue.
+"""The `Refusal.check` of a request that a tenant's rate limit throttled. The server is healthy, and
+keeps the request's position in the queue.
 """
 
 
@@ -22,7 +22,7 @@ place in the queue.
 class TenantLimits:
     """The limits of one tenant across a cluster.
 
-    A limit of 0 or "" is not set: that of the tenant `*` applies, if any.
+    A limit of 0 or "" is not set, so the default from the wildcard tenant `*` applies, if any.
     """
 
     tenant: str
@@ -38,7 +38,7 @@ UNLIMITED: Final = TenantLimits("")
 
 
 def limits_of(table: Mapping[str, TenantLimits], tenant: str) -> TenantLimits:
-    """A tenant's own limits, completed by the defaults."""
+    """Return a tenant's limits, using the defaults for those that it has not set."""
     own, default = table.get(tenant), table.get(OTHERS)
     if own is None or default is None:
         return own or default or UNLIMITED

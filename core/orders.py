@@ -1,7 +1,8 @@
 """Messages from the directory to nodes.
 
 An `Order` is fenced by `(term, incarnation, number)`: at the point of effect, the node drops any
-order that is not newer than the last (rule 7). The other messages respond to its reports.
+order that is not newer than the last (see Fencing in protocol.md). The other messages respond to a
+node's reports.
 """
 
 from __future__ import annotations
@@ -27,11 +28,11 @@ class Reserve:
 
 @define
 class Fetch:
-    """Make `copy` (a move target or replica) here from `source_copy` at node or store `source`;
-    verify against `manifest`.
+    """Create `copy` on this node by fetching `source_copy` from the node or store `source`.
 
-    Report `CopyDone` or `CopyFailed`. `source_address` is the peer to ask; "" when the source is a
-    store.
+    The new copy is a migration target or a replica. Verify it against `manifest`, and report
+    `CopyDone` or `CopyFailed`. `source_address` is the peer to read from, or "" if the source is a
+    shared store.
     """
 
     copy: CopyId
@@ -46,8 +47,9 @@ class Fetch:
 
 @define
 class Spill:
-    """Make `copy` as an object in `store` from your own `source_copy`; verify; report `CopyDone` or
-    `CopyFailed`.
+    """Write this node's `source_copy` to the shared store `store`, as the object `copy`.
+
+    Verify the object, and report `CopyDone` or `CopyFailed`.
     """
 
     copy: CopyId
@@ -60,8 +62,10 @@ class Spill:
 
 @define
 class Free:
-    """Delete a copy: stop its job, refuse new guards, and report `Freed` after the last guard
-    (immediately if unknown).
+    """Delete a copy.
+
+    Stop its copy job, refuse new guards, and report `Freed` once the last guard has ended. For an
+    unknown copy, report `Freed` immediately.
     """
 
     copy: CopyId
@@ -69,7 +73,7 @@ class Free:
 
 @define
 class FreeObject:
-    """As steward of `store`: delete the object of `copy` and report `Freed`."""
+    """Delete the object of `copy` from a shared store, and report `Freed`. Sent to the steward."""
 
     copy: CopyId
     store: NodeName
@@ -77,21 +81,21 @@ class FreeObject:
 
 @define
 class Scan:
-    """As steward of `store`: list its objects and report `StoreScanned` with this order's number.
+    """List the objects of a shared store. Sent to the store's steward.
 
-    Also look up and describe each of `sought`, which the last listing lacked or the directory does
-    not know.
+    Report `StoreScanned` with this order's number. Also look up and describe each object in
+    `sought`, which the last listing lacked or the directory does not know.
     """
 
     store: NodeName
     sought: tuple[CopyId, ...] = ()
     adopting: bool = added(False)
-    """The directory may adopt what is listed, so first fence off the `FreeObject` orders of earlier
-    terms.
+    """True if the directory may adopt the listed objects. The node must then first fence off the
+    `FreeObject` orders of earlier terms.
     """
     page: int = added(0)
-    """1 starts a paged listing; the following orders repeat a page or request the next. 0 requests
-    all objects.
+    """The page to list. 1 starts a paged listing, and later orders repeat a page or request the
+    next. 0 requests all objects.
     """
 
 
@@ -101,7 +105,7 @@ class Identify:
 
     copies: tuple[CopyId, ...]
     page: bool = added(False)
-    """List no other copies."""
+    """If true, the inventory lists only `copies`."""
 
 
 Instruction = Reserve | Fetch | Spill | Free | FreeObject | Scan | Identify
@@ -118,9 +122,9 @@ class Order:
 
 @define
 class Registered:
-    """The registration of `boot` is incarnation `incarnation`; renew within `lease_ms`.
+    """The directory has registered the node process `boot` as `incarnation`.
 
-    Send a full inventory next.
+    The node must send a full inventory next, and renew its lease within `lease_ms`.
     """
 
     shard: int
@@ -137,7 +141,8 @@ class NameTaken:
 
     A recipient that was registered has been replaced and must stop. Otherwise it registers again
     with this incarnation in `over`, which succeeds when the holder's lease expires. If the holder
-    is still heard from after the lease that it had at the first attempt, the recipient must stop.
+    sends a message after the end of the lease that it had at the first attempt, the recipient must
+    stop.
     """
 
     shard: int
@@ -146,7 +151,7 @@ class NameTaken:
     boot: str
     incarnation: int
     holder: Peer = Peer("")
-    """The holder's address, or "" if its lease has expired."""
+    """The address of the process that holds the name, or "" if its lease has expired."""
     heard_ms: int = 0
     """Directory time of the holder's last message."""
     lease_ms: int = 0
@@ -156,7 +161,7 @@ class NameTaken:
 
 @define
 class OtherCluster:
-    """The registration named no cluster, or not `cluster`.
+    """The node's `Register` lacked a cluster ID, or had one other than `cluster`.
 
     The I/O layer must check the ownership markers of the node's folders before delivering this. The
     node then registers again with this cluster ID.
@@ -177,10 +182,10 @@ class OtherCluster:
 
 @define
 class HeartbeatSeen:
-    """Renewed.
+    """The directory has received a heartbeat and renewed the node's lease.
 
-    `inventory` asks for a full one (a new term, or something to repair). `heard` confirms the
-    heartbeat's facts.
+    `inventory` requests a full inventory, in a new term or to repair a discrepancy. `heard`
+    acknowledges the heartbeat's facts.
     """
 
     shard: int
@@ -190,14 +195,16 @@ class HeartbeatSeen:
     heard: tuple[Lasting, ...] = ()
     limits: tuple[TenantLimits, ...] = added(())
     shares: tuple[tuple[str, int], ...] = added(())
-    """The node's part of each tenant's read limit, in millionths. `*` applies to unlisted
+    """The node's share of each tenant's read limit, in millionths. `*` applies to unlisted
     tenants.
     """
 
 
 @define
 class RegisterAgain:
-    """The node's lease has expired (the same process may register again), or the directory does not
+    """The node must register again.
+
+    Either its lease has expired (the same process may still register), or the directory does not
     know `incarnation`.
     """
 
@@ -232,8 +239,9 @@ class PeerGone:
 
 @define
 class Prefetch:
-    """These copies will be read soon, in this order. A hint, so it is neither fenced nor
-    repeated.
+    """These copies will be read soon, in this order.
+
+    This is only a hint, so it is neither fenced nor resent.
     """
 
     shard: int

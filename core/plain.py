@@ -1,14 +1,15 @@
-"""Plain form: any event, effect or record as nested tuples of int, str, bytes, bool, float and
-None; and back, checked.
+"""Conversion between records and their plain form, with validation on input.
 
-One converter serves the wire, the stores, digests and a model checker's keys, so that they cannot
-disagree about what a value is. It is driven by the attrs field types: an attrs class becomes the
-tuple of its fields; where a field's type is a union of classes, the tuple is preceded by the class
-name. `Any` fields (payload buffers) are left out: they travel beside. A bare `tuple` is one of
-plain values, nested at will.
+The plain form of an event, effect or record is nested tuples of int, str, bytes, bool, float and
+None. The transport, the metadata stores, digests and the model checker's state keys share this
+converter, so that they represent values identically.
 
-`unpack` trusts nothing: a wrong type, length, enum value or class name is a `PlainError` that names
-the path.
+Conversion follows the attrs field types. An attrs class becomes the tuple of its fields. If a
+field's type is a union of classes, the class name precedes the tuple. `Any` fields (payload
+buffers) are omitted and sent separately. A bare `tuple` holds plain values, nested to any depth.
+
+`unpack` treats its input as untrusted: a wrong type, length, enum value or class name raises a
+`PlainError` that names the path to the field.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ Plain = Any
 Convert = Callable[[Any], Any]
 
 INT_MAX = 2**63 - 1
-"""Largest integer that the plain form carries; ids, counts, times and revisions all fit."""
+"""The largest integer in plain form. IDs, counts, times and revisions all fit."""
 
 
 class PlainError(PeerError):
@@ -46,20 +47,20 @@ _unpackers: dict[Any, Convert] = {}
 
 
 def pack(value: Any) -> Plain:
-    """`value`, an instance of an attrs class, as the tuple of its fields."""
+    """Convert an instance of an attrs class to its plain form: the tuple of its fields."""
     return packer(type(value))(value)
 
 
 def unpack(kind: type[T], plain: Plain) -> T:
-    """An instance of `kind` from what `pack` gave (lists may stand for tuples).
+    """Build an instance of `kind` from the output of `pack`. Lists are accepted for tuples.
 
-    Raises `PlainError`.
+    Raises `PlainError` for invalid data.
     """
     return typing.cast(T, unpacker(kind)(plain))
 
 
 def packer(kind: Any) -> Convert:
-    """The compiled packer of an attrs class or of a field type."""
+    """Return the cached function that packs values of an attrs class or field type."""
     found = _packers.get(kind)
     if found is None:
         found = _packers[kind] = _make_packer(kind)
@@ -67,7 +68,7 @@ def packer(kind: Any) -> Convert:
 
 
 def unpacker(kind: Any) -> Convert:
-    """The compiled, checking unpacker of an attrs class or of a field type."""
+    """Return the cached function that validates and unpacks an attrs class or field type."""
     found = _unpackers.get(kind)
     if found is None:
         found = _unpackers[kind] = _make_unpacker(kind)
@@ -75,22 +76,21 @@ def unpacker(kind: Any) -> Convert:
 
 
 def fields_of(kind: type) -> list[tuple[str, Any]]:
-    """`(name, type)` of the fields that take part, in order: all but `Any` payloads."""
+    """Return `(name, type)` of the serialized fields in order: all except `Any` payloads."""
     return [(name, hint) for name, hint in _hints_of(kind) if not _is_payload(hint)]
 
 
 def added(default: T) -> T:
-    """Declare a field that a released message or record gains: `depth: int = added(0)`, after all
-    other fields.
+    """Declare a field that was added to a message or record after its release.
 
-    Data without the field decodes to `default`, trailing defaults are not encoded, and protocol-8
-    clients never receive it.
+    Write `depth: int = added_field(0)` after all other fields. Data without the field decodes to
+    `default`, trailing defaults are not encoded, and protocol-8 clients never receive the field.
     """
     return attrs.field(default=default, metadata={"added": True})
 
 
 def added_fields(kind: type) -> dict[str, Any]:
-    """The default of each field declared with `added`, in order."""
+    """Return the default of each field declared with `added_field`, in order."""
     found = {
         field.name: field.default for field in attrs.fields(kind) if field.metadata.get("added")
     }
@@ -100,7 +100,7 @@ def added_fields(kind: type) -> dict[str, Any]:
 
 
 def trimmed(packed: tuple[Any, ...], defaults: tuple[Any, ...]) -> tuple[Any, ...]:
-    """`packed` without the trailing items that equal those of `defaults`."""
+    """Return `packed` without the trailing items that equal their defaults."""
     end = len(packed)
     for default in reversed(defaults):
         if packed[end - 1] != default:
@@ -110,13 +110,13 @@ def trimmed(packed: tuple[Any, ...], defaults: tuple[Any, ...]) -> tuple[Any, ..
 
 
 def packed_defaults(kind: type) -> tuple[Any, ...]:
-    """The plain form of the defaults of the added fields."""
+    """Return the plain form of the defaults of the fields declared with `added_field`."""
     hints = dict(fields_of(kind))
     return tuple([packer(hints[name])(default) for name, default in added_fields(kind).items()])
 
 
 def payload_fields(kind: type) -> list[str]:
-    """Names of the fields that carry buffers and travel beside the plain form."""
+    """Return the names of the buffer fields, which are sent separately from the plain form."""
     return [name for name, hint in _hints_of(kind) if _is_payload(hint)]
 
 
@@ -131,14 +131,14 @@ def _is_payload(hint: Any) -> bool:
 
 
 def base_of(hint: Any) -> Any:
-    """What a `NewType` is made of; any other type as it is."""
+    """Return the underlying type of a `NewType`. Other types are returned unchanged."""
     while hasattr(hint, "__supertype__"):
         hint = hint.__supertype__
     return hint
 
 
 def members_of(hint: Any) -> list[Any] | None:
-    """The members of a union of two or more classes, flattened; None for anything else."""
+    """Return the flattened members of a union type, or None if `hint` is not a union."""
     if get_origin(hint) in (Union, types.UnionType):
         flat: list[Any] = []
         for arg in get_args(hint):
@@ -149,9 +149,6 @@ def members_of(hint: Any) -> list[Any] | None:
 
 def is_named_tuple(hint: Any) -> bool:
     return isinstance(hint, type) and issubclass(hint, tuple) and hasattr(hint, "_fields")
-
-
-# ---- packing
 
 
 def _same(value: Any) -> Any:
@@ -205,7 +202,7 @@ def _pack_tuple(args: tuple[Any, ...]) -> Convert:
 
 
 def _pack_plain(value: Any) -> Any:
-    if type(value) is not tuple:  # a named one would come back without its names
+    if type(value) is not tuple:  # a named tuple would lose its field names
         raise PlainError(f"expected a tuple of plain values, got {_show(value)}")
     return tuple([_pack_plain(item) if isinstance(item, tuple) else _atom(item) for item in value])
 
@@ -224,9 +221,6 @@ def _pack_class(kind: Any) -> Convert:
 
     defaults = packed_defaults(kind)
     return (lambda value: trimmed(pack_fields(value), defaults)) if defaults else pack_fields
-
-
-# ---- unpacking
 
 
 def _make_unpacker(hint: Any) -> Convert:
@@ -345,7 +339,7 @@ def _unpack_class(kind: Any) -> Convert:
     def unpack_class(plain: Any) -> Any:
         if not required <= len(_sequence(plain)) <= len(plan):
             raise PlainError(f"{kind.__name__}: expected {len(plan)} fields, got {len(plain)}")
-        values = {}  # by name: a payload, which is not among them, may stand anywhere
+        values = {}  # keyword arguments, because an omitted payload field may be at any position
         for (name, convert), item in zip(plan, plain, strict=False):
             try:
                 values[name] = convert(item)

@@ -1,6 +1,7 @@
-"""Chance from a given seed.
+"""A deterministic pseudorandom number generator.
 
-`random` keeps its state in the module; this is one integer of state, the same on every machine.
+Unlike `random`, which has global state, it uses one explicit integer of state, and gives the same
+results on every host.
 """
 
 from __future__ import annotations
@@ -12,8 +13,9 @@ _MASK: Final = (1 << 64) - 1
 
 
 def splitmix64(number: int) -> int:
-    """64 well-mixed bits of `number` (Steele, Lea, Flood: Fast splittable pseudorandom number
-    generators, 2014).
+    """Hash `number` to 64 well-mixed bits with SplitMix64.
+
+    See Steele, Lea and Flood, "Fast splittable pseudorandom number generators" (2014).
     """
     z = (number + GAMMA) & _MASK
     z = ((z ^ (z >> 30)) * 0xBF58476D1CE4E5B9) & _MASK
@@ -22,7 +24,8 @@ def splitmix64(number: int) -> int:
 
 
 def below(seed: int, limit: int) -> tuple[int, int]:
-    """`(next seed, a number in [0, limit))`; the bias of the multiplication is under limit /
-    2**64.
+    """Return the next seed and a pseudorandom integer in [0, limit).
+
+    Scaling by multiplication introduces a bias of less than limit / 2**64.
     """
     return (seed + GAMMA) & _MASK, (splitmix64(seed) * limit) >> 64

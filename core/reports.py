@@ -1,8 +1,11 @@
-"""Messages from nodes to the directory. Reports carry the incarnation and state facts that stay
-true (rule 7).
+"""Messages from nodes to the directory.
+
+Reports carry the node's incarnation, and facts that remain true whenever they arrive (see Fencing
+in protocol.md).
 
 Nodes have no session, so reports may be duplicated, reordered or lost. Heartbeats repeat them until
-they are acknowledged, and `Inventory` repairs the rest (rule 8).
+they are acknowledged, and `Inventory` repairs any remaining difference (see Reconciliation in
+protocol.md).
 """
 
 from __future__ import annotations
@@ -20,8 +23,8 @@ from pinfold.core.plain import added
 class TierFill:
     """Usage of one tier, in slots.
 
-    `quarantined` slots may still be written by a late writer. `short` is configured capacity that
-    the medium could not provide.
+    `quarantined` slots are withheld because a delayed write may still reach them. `short` is
+    configured capacity that the device could not provide.
     """
 
     tier: Tier
@@ -35,8 +38,9 @@ class TierFill:
 
 @define
 class Register:
-    """Register the node process `boot`. The directory returns `Registered` with an incarnation.
-    Idempotent per `boot`.
+    """Register the node process `boot`.
+
+    The directory returns `Registered` with an incarnation. Idempotent per `boot`.
 
     `capacity` is the number of slots that the directory may reserve (`NodeConfig.capacity`): the
     sum of `tiers`, less headroom for local moves and for fitting each group in one tier. `stores`
@@ -54,16 +58,14 @@ class Register:
     over: int = 0
     """The incarnation to replace, as learned from `NameTaken`, or 0."""
     cluster: str = ""
-    """The cluster ID in the node's ownership markers, or "" before `OtherCluster` has supplied
-    it.
-    """
+    """The cluster ID in the node's ownership markers, or "" until `OtherCluster` supplies it."""
     copies_max: int = added(0)
-    """The most copies that the node takes; 0: any number."""
+    """Maximum number of copies on the node, or 0 for no limit."""
     host: str = added("")
 
 
 class Part(IntEnum):
-    """What a symptom is about."""
+    """The component that a `Symptom` affects."""
 
     INBOUND = 0
     """The directory's messages do not reach the node."""
@@ -77,7 +79,7 @@ class Part(IntEnum):
 class Symptom:
     """A partial failure that a node observes.
 
-    `subject` is the shared store or the other node, if there is one.
+    `subject` names the affected shared store or peer node, if any.
     """
 
     part: Part
@@ -87,10 +89,10 @@ class Symptom:
 
 @define
 class Heartbeat:
-    """Renew the lease.
+    """Renew the node's lease.
 
-    `term` and `number` identify the last order. `stuck` lists overdue guards and I/O, and failed
-    releases.
+    `term` and `number` identify the last order that the node accepted. `stuck` lists overdue guards
+    and I/O, and failed releases.
     """
 
     node: NodeName
@@ -102,8 +104,8 @@ class Heartbeat:
     address: Peer = Peer("")
     """Where to notify the sender if it has been replaced; "" means the registered address."""
     peers: tuple[tuple[NodeName, int], ...] = ()
-    """Registrations of other nodes that own guards here; each heartbeat is answered with a
-    `PeerGone` for each that is over.
+    """`(node, incarnation)` of the peers that own guards on this node. The directory responds with
+    a `PeerGone` for each registration that has ended.
     """
     last: bool = False
     """The process is exiting: end its lease and free its name."""
@@ -115,11 +117,11 @@ class Heartbeat:
     listing: tuple[NodeName, ...] = added(())
     """Shared stores whose scan is still running."""
     demands: tuple[tuple[str, int, int], ...] = added(())
-    """Per tenant, since the last heartbeat: the millionths of its read limit that it could use
-    here, and its throttled reads.
+    """Per tenant, since the last heartbeat: the share of its read limit that it could use on this
+    node, in millionths, and its number of throttled reads.
     """
     shared: tuple[int, ...] = added(())
-    """How many of each count in `reads` were shared-memory reads; empty if none were."""
+    """For each entry of `reads`, how many of the reads used shared memory. Empty if none did."""
 
 
 class Condition(IntEnum):
@@ -128,9 +130,11 @@ class Condition(IntEnum):
     RESERVED = 0
     """Space is allocated, but the data is incomplete or unverified."""
     VERIFIED = 1
-    """All bytes verified against the manifest hash that is reported with it."""
+    """All data was verified against the reported manifest hash."""
     FREEING = 2
-    """Being released, after a Free or because its bytes were lost; guards may still delay that."""
+    """The copy is being released, after a `Free` order or data loss. Guards may delay the
+    release.
+    """
 
 
 @define
@@ -146,8 +150,10 @@ class InventoryEntry:
 
 @define
 class Inventory:
-    """All copies at the node when its last order taken was `(term, number)`, in the order of their
-    ids; sent in `parts` pieces of one `snapshot`.
+    """A snapshot of all copies on a node, in copy ID order.
+
+    `(term, number)` is the last order that the node had accepted. A `snapshot` is split into
+    `parts` messages.
     """
 
     node: NodeName
@@ -159,15 +165,12 @@ class Inventory:
     parts: int
     entries: tuple[InventoryEntry, ...]
     page: bool = added(False)
-    """Only the copies that an `Identify` listed. It says nothing about others."""
-
-
-# ---- facts
+    """True if only the copies named by an `Identify` are listed. Other copies may still exist."""
 
 
 @define
 class Sealed:
-    """The writer has ended and all bytes were verified; the copy's manifest hash is `manifest`."""
+    """A write has finished, and all its data was verified against the hash `manifest`."""
 
     copy: CopyId
     manifest: bytes
@@ -175,9 +178,7 @@ class Sealed:
 
 @define
 class CopyDone:
-    """A copy job (move target or replica) is complete and verified against the order's manifest
-    hash.
-    """
+    """A migration target or replica is complete, and verified against the order's manifest hash."""
 
     copy: CopyId
     manifest: bytes
@@ -185,7 +186,7 @@ class CopyDone:
 
 @define
 class CopyFailed:
-    """A copy job or a write has ended without success; it is never tried again under this id."""
+    """A copy job or write has failed. It is never retried under this copy ID."""
 
     copy: CopyId
     reason: Reason
@@ -193,7 +194,7 @@ class CopyFailed:
 
 @define
 class Freed:
-    """The copy's bytes are gone and its slots may be reused."""
+    """The copy's data was deleted, and its slots may be reused."""
 
     copy: CopyId
 
@@ -216,8 +217,9 @@ class TierChanged:
 
 @define
 class StoreScanned:
-    """The objects of a store, as seen by its steward after order `(term, number)` (the scan order).
-    `objects` are copy ids.
+    """The objects in a shared store, as listed by its steward.
+
+    `(term, number)` identifies the `Scan` order. `objects` are copy IDs.
     """
 
     store: NodeName
@@ -225,21 +227,21 @@ class StoreScanned:
     number: int
     objects: tuple[CopyId, ...]
     found: tuple[InventoryEntry, ...] = ()
-    """The intact objects among those sought by name, with their headers."""
+    """The intact objects among those that `Scan.sought` asked for, with their headers."""
     part: int = 0
     parts: int = 1
     """Number of reports that the scan is split into, to bound message size."""
     page: int = added(0)
-    """The page that `objects` covers: the requested one, 1 if the steward had to start again, or 0
-    for the whole store.
+    """The page that `objects` covers: the requested one, 1 if the steward had to restart the
+    listing, or 0 for the whole store.
     """
     more: bool = added(False)
-    """Further pages follow."""
+    """True if further pages follow."""
 
 
 Lasting = Sealed | CopyDone | CopyFailed | Freed | CopyLost
-"""Facts that a node repeats until they are confirmed. A tier is a hint, and a scan is ordered
-again.
+"""Facts that a node resends until the directory acknowledges them. `TierChanged` is only a hint,
+and the directory orders a lost scan again, so neither is resent.
 """
 Fact = Lasting | TierChanged | StoreScanned
 

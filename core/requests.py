@@ -1,8 +1,7 @@
-"""Requests to a node from clients and other nodes, and its responses. Each request's token is
-returned with the response.
+"""Requests to a node from clients and other nodes, and the node's responses.
 
-`data` holds arbitrary buffers, or nothing in runs without payloads. State machines pass it on
-without inspecting it.
+Each request's token is returned with the response. `data` holds arbitrary buffers, or nothing in
+runs without payloads. State machines pass it on without inspecting it.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from pinfold.core.ids import CopyId, NodeName, Peer, Runs, Tier
 from pinfold.core.reports import InventoryEntry, TierFill
 
 Payload = tuple[Any, ...]
-"""One buffer per block; `()` when payloads are left out."""
+"""One buffer per block, or `()` in runs without payloads."""
 
 QUEUED = "queued"
 """The `check` of an `Overloaded` response that is only a progress notice: the request is queued and
@@ -26,11 +25,11 @@ will still be answered.
 
 @define
 class Write:
-    """Put `blocks` (indices) of a reserved copy. `checksums` one per block, in the spec's
-    algorithm. Answers `Written`.
+    """Write `blocks` (indices) of a reserved copy. Returns `Written`.
 
-    With a `manifest` the write ends with these blocks, as by `EndWrite`: answers `WriteEnded`; or
-    `Written`, if some are missing.
+    `checksums` has one entry per block, in the spec's algorithm. A `manifest` implies `EndWrite`
+    after these blocks. The response is then `WriteEnded`, or `Written` if other blocks are still
+    missing.
     """
 
     client: Peer
@@ -44,9 +43,9 @@ class Write:
 
 @define
 class EndWrite:
-    """All blocks are written; the manifest hash must be `manifest`.
+    """Finish a write whose blocks have all been sent.
 
-    Answers `WriteEnded` after verification.
+    The node verifies that the stored data hashes to `manifest`, and then returns `WriteEnded`.
     """
 
     client: Peer
@@ -57,7 +56,7 @@ class EndWrite:
 
 @define
 class AbortWrite:
-    """Abort a write. Answers `WriteAborted`."""
+    """Abort a write. Returns `WriteAborted`."""
 
     client: Peer
     token: str
@@ -66,9 +65,9 @@ class AbortWrite:
 
 @define
 class Read:
-    """Read `blocks` of a copy.
+    """Read `blocks` of a copy. Returns `Blocks`.
 
-    The node's process holds the guard for the length of the request. Answers `Blocks`.
+    The node itself guards the copy for the duration of the request.
     """
 
     client: Peer
@@ -76,12 +75,12 @@ class Read:
     copy: CopyId
     blocks: tuple[int, ...]
     patient: bool = False
-    """Low priority, used when another node fetches the copy."""
+    """True for a low-priority read by another node that is fetching the copy."""
 
 
 @define
 class NodeStat:
-    """Query tier usage, guards and jobs. Answers `NodeStatus`."""
+    """Query tier usage, guards and copy jobs. Returns `NodeStatus`."""
 
     client: Peer
     token: str
@@ -89,7 +88,7 @@ class NodeStat:
 
 @define
 class ListCopies:
-    """List up to `limit` copies after `after`, in ID order. Answers `CopiesListed`."""
+    """List up to `limit` copies after `after`, in ID order. Returns `CopiesListed`."""
 
     client: Peer
     token: str
@@ -99,11 +98,10 @@ class ListCopies:
 
 @define
 class Acquire:
-    """A guard for a process or peer that touches bytes itself. `write` needs a reserved copy.
-    Answers `Guarded`.
+    """Acquire a guard for a process or peer that accesses a copy's memory directly.
 
-    `owner` is `process:<pid>/<start>` or `peer:<node>/<incarnation>`; `stay` also keeps the
-    instance in its tier.
+    Returns `Guarded`. `owner` is `process:<pid>/<start>` or `peer:<node>/<incarnation>`. `write`
+    requires a reserved copy, and `stay` also keeps the instance in its tier.
     """
 
     client: Peer
@@ -116,7 +114,7 @@ class Acquire:
 
 @define
 class Let:
-    """Release guard `guard`. Answers `LetGo`."""
+    """Release a guard that `Acquire` granted. Returns `LetGo`."""
 
     client: Peer
     token: str
@@ -132,9 +130,6 @@ class HaveRead:
 
     client: Peer
     reads: tuple[tuple[CopyId, int], ...]
-
-
-# ---- answers of a node
 
 
 @define
@@ -194,7 +189,7 @@ class NodeStatus:
     guards: tuple[str, ...]
     jobs: tuple[str, ...]
     counters: tuple[tuple[str, int], ...] = ()
-    """As in `StatusReport`."""
+    """(name, value) pairs, as in `StatusReport.counters`."""
 
 
 @define
@@ -211,7 +206,8 @@ class CopiesListed:
 class Guarded:
     """A granted guard.
 
-    `tier` and `slots` locate the data until `Let`, withdrawal or the exit of the owner's process.
+    `tier` and `slots` locate the data. They stay valid until `Let` releases the guard, the owner's
+    registration is withdrawn, or its process exits.
     """
 
     node: NodeName
@@ -224,6 +220,8 @@ class Guarded:
 
 @define
 class LetGo:
+    """The guard was released, in response to `Let`."""
+
     node: NodeName
     token: str
     guard: int

@@ -1,4 +1,4 @@
-"""How `ls`, `evict` and `purge` match a block group by model and revision."""
+"""The model and revision filters that `ls`, `evict` and `purge` apply to block groups."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ groups that operators can still select by path.
 
 
 def models_of(spec: Spec) -> tuple[str, ...]:
-    """The model filters that match a group. The empty filter matches every group."""
+    """Return the model filters that match a group. The empty filter matches every group."""
     labels = (
         (spec.request.removeprefix(MODEL_LABEL),) if spec.request.startswith(MODEL_LABEL) else ()
     )
@@ -22,12 +22,12 @@ def models_of(spec: Spec) -> tuple[str, ...]:
 
 
 def revisions_of(spec: Spec) -> tuple[str, ...]:
-    """The revision filters that match a group. `NAME#VARIANT` also matches NAME."""
+    """Return the revision filters that match a group. `NAME#VARIANT` also matches NAME."""
     return "", spec.key.model_revision, spec.key.model_revision.rpartition("#")[0]
 
 
 def matches(spec: Spec, model: str, revision: str) -> bool:
-    """Whether a group passes both filters."""
+    """Return whether a group passes the model and revision filters. An empty filter passes all."""
     return (not model or model in models_of(spec)) and (
         not revision or revision in revisions_of(spec)
     )
