@@ -1,5 +1,6 @@
-"""The node state machine: manages the data in a node's tiers, driven by
-`Node.step(event, now) -> Ready`.
+"""The node state machine, which manages the data in a node's tiers.
+
+It is driven by `Node.step(event, now) -> Ready`.
 """
 
 from pinfold.core.node.machine import DONE, HANDLERS, ORDERS, Node, order, tick

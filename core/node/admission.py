@@ -1,8 +1,8 @@
-"""Space for new copies. A `Reserve` or `Fetch` that does not fit its preferred tier waits while
-local moves free space.
+"""Admission of new copies: a queue of `Reserve` and `Fetch` orders that wait for space.
 
-Waiting keeps a burst of puts in DRAM, and lets local moves borrow any free slot: an order fails
-with NO_SPACE only when no move is left that will return some. Orders are served in arrival order.
+An order that does not fit its preferred tier waits while local moves free space. Waiting keeps a
+burst of puts in DRAM, and lets local moves borrow any free slot: an order fails with NO_SPACE only
+when no remaining move will release slots. Orders are served in arrival order.
 """
 
 from __future__ import annotations
@@ -16,7 +16,10 @@ from pinfold.core.reports import Condition
 
 
 def take(turn: Turn, _order: Order, body: Reserve | Fetch) -> None:
-    """Start the order, or queue it. A queued copy is RESERVED and has no place."""
+    """Start a `Reserve` or `Fetch`, or queue it until space is free.
+
+    A queued copy is RESERVED and has no instance yet.
+    """
     state = turn.state
     if copy_jobs.is_known(turn, body.copy):
         return
@@ -33,15 +36,13 @@ def take(turn: Turn, _order: Order, body: Reserve | Fetch) -> None:
 
 
 def admit(turn: Turn) -> None:
-    """Start the queued orders that need not wait any longer, and replay the writes that arrived for
-    them.
-    """
+    """Start the queued orders that no longer need to wait, and replay their parked writes."""
     state = turn.state
     while state.waiting:
         waiting = next(iter(state.waiting.values()))
         body = waiting.order
         if waiting.demand and not turn.fits(body.spec, body.tier):
-            # Otherwise the end of the step starts further demotions.
+            # Start demotions only if none is running. The end of the step starts any further ones.
             if not tiering.is_draining(state, body.tier):
                 tiering.demote(turn)
             if tiering.is_draining(state, body.tier):

@@ -1,20 +1,20 @@
-"""Slots of one tier: who may have memory, and never two at once.
+"""The slot allocator of one tier, which never gives a slot to two users.
 
-Laws:
+Guarantees:
 
-1. A slot is free, taken or quarantined; `take` hands out free ones only, lowest first, and all or
-   nothing.
-2. A slot becomes free by `give` alone, which its caller uses when the byte work says that nobody
-   touches it (USE-1).
-3. A quarantined slot counts as used until it is given back (rule 6).
-4. Spares take free slots only: `used + spare` stays within the capacity (rule 12).
+1. A slot is free, allocated or quarantined. `allocate_slots` returns only free slots, lowest first,
+   and either all that were requested or none.
+2. A slot becomes free only through `release_slots`, which the node calls once storage I/O has
+   confirmed that the slot is no longer accessed (USE-1).
+3. A quarantined slot counts as used until its quarantine is lifted.
+4. Spares occupy only free slots: `used + spare` stays within the capacity.
 
-A slot is the unit of room. A block takes as many as it needs, and they need not be adjacent: so
-free space is usable space, whatever sizes come and go. Slots are named in runs. Tiers that name
-files by copy id count in the same slots, so that one equation (CAP-1) holds for all tiers.
+A slot is the unit of capacity. A block's slots need not be adjacent, so all free space is usable
+whatever the block sizes. Slots are identified by runs of `(first, count)`. Tiers that name files by
+copy ID count the same slots, so that one accounting invariant (CAP-1) holds for all tiers.
 
-Free slots are bits, in pages. All is a value: a state is copied without copying it, and two
-allocators with the same slots free are equal whatever happened before.
+Free slots are tracked in a paged bitmap. The allocator is an immutable value, so copies of the node
+state can share it, and allocators with the same free slots are equal regardless of their history.
 """
 
 from __future__ import annotations
@@ -29,33 +29,32 @@ from pinfold.core.errors import InvariantViolation
 from pinfold.core.ids import Runs
 
 PAGE_SLOTS: Final = 4_096
-"""Slots in a page, or as many times more as there are more pages than this."""
+"""Minimum slots per bitmap page, and maximum number of pages. Larger tiers use larger pages."""
 
 
 @define
 class Slots:
-    """One tier's slots.
+    """The allocation state of one tier's slots.
 
-    `used` and `quarantined` are derived from the bits and kept beside them because they are asked
-    often.
+    `used` and `quarantined` could be recomputed, but are stored because they are read often.
     """
 
     capacity: int
     free: tuple[int, ...]
-    """One page after the other. Bit `i` set: the page's slot `i` is free."""
+    """The free-slot bitmap, one integer per page. Bit `i` is set if the page's slot `i` is free."""
     used: int = 0
-    """Slots taken, quarantined ones among them (CAP-1: recounted by
-    `invariants.used_is_recount`).
+    """The number of allocated slots, including quarantined ones (CAP-1: verified by
+    `invariants.check_slot_counters`).
     """
     quarantined: int = 0
     spare: int = 0
-    """Slots' worth of spare instances. They are in nobody's way: they go before their room is
-    used.
+    """Total size of the spare instances, in slots. Spares do not block allocation, because they are
+    released before their space is used.
     """
 
     @property
     def room(self) -> int:
-        """Free slots."""
+        """The number of free slots."""
         return self.capacity - self.used
 
 
@@ -64,9 +63,9 @@ def page_slots(capacity: int) -> int:
 
 
 def new_slots(capacity: int) -> Slots:
-    """All of `capacity` slots free.
+    """Return a slot pool in which all `capacity` slots are free.
 
-    Untouched pages share one integer; otherwise a petabyte would need 30 GB of bits.
+    Untouched pages share one integer; otherwise the bitmap for a petabyte would need 30 GB.
     """
     size = page_slots(capacity)
     whole, rest = divmod(capacity, size)
@@ -78,8 +77,9 @@ def count_of(runs: Iterable[tuple[int, int]]) -> int:
 
 
 def take(slots: Slots, count: int) -> tuple[Slots, Runs] | None:
-    """The `count` lowest free slots, or None when there are fewer: a group is never given part of
-    its room.
+    """Allocate the `count` lowest free slots, and return the new pool and the slots.
+
+    Return None if fewer are free: a group is never allocated partially.
     """
     if count > slots.room:
         return None
@@ -92,7 +92,8 @@ def take(slots: Slots, count: int) -> tuple[Slots, Runs] | None:
         while page and left:
             first, many = _lowest(page)
             many = min(many, left)
-            page ^= (1 << many) - 1 << first  # noqa: PLW2901  it is what is left of the page
+            # Holds the page's remaining free bits.
+            page ^= (1 << many) - 1 << first  # noqa: PLW2901
             left -= many
             start = number * size + first
             if taken and sum(taken[-1]) == start:
@@ -106,16 +107,16 @@ def take(slots: Slots, count: int) -> tuple[Slots, Runs] | None:
 
 
 def _lowest(page: int) -> tuple[int, int]:
-    """The lowest run of set bits."""
+    """Return `(first, length)` of the lowest run of set bits in a bitmap page."""
     first = (page & -page).bit_length() - 1
     rest = page >> first
     return first, (rest ^ rest + 1).bit_length() - 1
 
 
 def give(slots: Slots, back: Runs) -> Slots:
-    """`back` is free again.
+    """Return the pool with `runs` marked free.
 
-    Raises `InvariantViolation` (USE-1) for a slot that was free already or never was.
+    Raises `InvariantViolation` (USE-1) for a slot that is already free or out of range.
     """
     free = list(slots.free)
     for number, bits in _taken(slots, back):
@@ -126,7 +127,7 @@ def give(slots: Slots, back: Runs) -> Slots:
 
 
 def quarantine(slots: Slots, bad: Runs) -> Slots:
-    """`bad` stays taken and is counted as quarantined: a late writer to it can't be ruled out."""
+    """Count the allocated `runs` as quarantined, because a delayed write may still reach them."""
     for _ in _taken(slots, bad):
         pass
     return Slots(
@@ -135,7 +136,7 @@ def quarantine(slots: Slots, bad: Runs) -> Slots:
 
 
 def lift(slots: Slots, clean: Runs) -> Slots:
-    """Quarantined slots become free."""
+    """Return the pool with the quarantined `runs` marked free."""
     freed = give(slots, clean)
     return Slots(
         freed.capacity, freed.free, freed.used, freed.quarantined - count_of(clean), freed.spare
@@ -143,7 +144,7 @@ def lift(slots: Slots, clean: Runs) -> Slots:
 
 
 def _taken(slots: Slots, runs: Runs) -> Iterator[tuple[int, int]]:
-    """The bits of `runs`, page by page, of which none may be free or come twice."""
+    """Yield `(page, bits)` for `runs`, raising if a slot is free, repeated or out of range."""
     for (first, many), (after, _) in pairwise([*sorted(runs), (slots.capacity, 0)]):
         if first < 0 or many < 1 or first + many > after:
             raise InvariantViolation(
@@ -156,7 +157,7 @@ def _taken(slots: Slots, runs: Runs) -> Iterator[tuple[int, int]]:
 
 
 def split(runs: Iterable[tuple[int, int]], size: int) -> Iterator[tuple[int, int]]:
-    """`runs` as bits in pages of `size`: `(page, bits)`."""
+    """Yield `runs` as `(page, bits)` masks for bitmap pages of `size` slots."""
     for first, many in runs:
         at, end = first, first + many
         while at < end:

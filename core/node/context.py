@@ -1,8 +1,8 @@
-"""One step of a node in the making: the state it may change, and what it will ask of the world.
+"""The context of one node step: the state that it may change, and the effects that it emits.
 
-Bodies take a `Turn` and an event. They check first and change afterwards, so that a refused event
-has changed nothing. The few changes that many bodies share are here: swapping records in, beginning
-and ending byte work, counting guards.
+Handlers take a `StepContext` and an event. They validate before they mutate, so that a refused
+event changes nothing. The context also provides the mutations that many handlers share: replacing
+records, starting and ending storage operations, and counting guards.
 """
 
 from __future__ import annotations
@@ -43,9 +43,10 @@ NO_STORE: Final = NodeName("")
 
 
 class Turn:
-    """Collects the outputs of one step.
+    """The state and the collected outputs of one node step.
 
-    `quiet` says that the event was refused or dropped: nothing has changed.
+    A handler sets `no_op` if the event was refused, ignored or only a hint. The end-of-step work
+    (admission, tiering and reports) is then skipped.
     """
 
     def __init__(self, state: NodeState, config: NodeConfig, boot: str, now: int) -> None:
@@ -56,42 +57,43 @@ class Turn:
         self.quiet = False
         self.has_facts = False
         self.inventories: dict[int, None] = {}
-        """Shards to which a full inventory leaves at the end of this step."""
+        """The shards that are sent a full inventory at the end of this step."""
         self.unknown: frozenset[CopyId] = frozenset()
-        """Copies of which such an inventory says what they are."""
+        """The copies whose `Spec` the directory has requested, for inclusion in this step's
+        inventory.
+        """
         self.heartbeat = False
-        """A heartbeat leaves before the facts of this step: quarantine or `short` has changed
-        (CAP-1).
+        """True if a heartbeat must precede this step's facts, because the quarantined slots or a
+        tier's capacity shortfall have changed (CAP-1).
         """
         self._sends: list[Send] = []
         self._transfers: list[Transfer] = []
         self._replies: list[Reply] = []
         self._facts: dict[int, list[Fact]] = {}
 
-    # ---- outputs
-
     def send(self, target: Peer, message: object) -> None:
-        """A message to a directory or node. A fenced node says nothing more."""
+        """Queue a message to a directory or node, unless this node has been fenced."""
         if not self.state.fenced:
             self._sends.append(Send(target, message))
 
     def tell(self, fact: Fact, shard: int) -> None:
-        """A fact for the directory of `shard`; it leaves in this step's report.
+        """Add a fact to this step's report to the directory of `shard`.
 
-        Before registration there is nobody to tell: the first inventory does.
+        Facts from before registration are discarded, because the first inventory covers them.
         """
         if self.state.links[shard].incarnation > 0:
             self.has_facts = True
             self._facts.setdefault(shard, []).append(fact)
 
     def reply(self, client: Peer, answer: NodeAnswer, copy: CopyId = NO_COPY) -> None:
-        """The one answer to a request.
+        """Queue the single response to a request.
 
-        A fenced node's word counts for nothing, so it gives none (rule 9).
+        A fenced node is no longer authoritative, so its successful responses become `Fenced`
+        refusals.
         """
         if self.state.fenced and not isinstance(answer, NodeRefused):
             answer = NodeRefused(self.config.name, answer.token, copy, Refusal("Fenced"))
-        if client:  # else it was our own wish
+        if client:  # empty for the node's own requests, such as scrubs
             self._replies.append(Reply(client, answer))
 
     def refuse(
@@ -106,7 +108,7 @@ class Turn:
         holder: str = "",
         retry_after_ms: int = 0,
     ) -> None:
-        """A refusal of work that had been accepted, or (through `deny`) of a request."""
+        """Send a refusal to a request, whether it was rejected on arrival or failed later."""
         refusal = Refusal(reason, detail, check=check, holder=holder, retry_after_ms=retry_after_ms)
         self.reply(client, NodeRefused(self.config.name, token, copy, refusal))
 
@@ -119,20 +121,20 @@ class Turn:
         check: str = "",
         holder: str = "",
     ) -> None:
-        """Refuse a request at the door: nothing has changed and nothing will."""
+        """Refuse a request on arrival, and mark the step as having changed nothing."""
         copy = NO_COPY if isinstance(request, NodeStat | ListCopies | Let) else request.copy
         self.refuse(request.client, request.token, copy, reason, detail, check=check, holder=holder)
         self.quiet = True
 
     def drop(self) -> None:
-        """The event is late, repeated or foreign: unseen."""
+        """Ignore an event that is late, duplicated or not meant for this node."""
         self.quiet = True
 
     def transfer(self, work: Transfer) -> None:
         self._transfers.append(work)
 
     def facts(self, link: Link) -> None:
-        """Send this step's facts for one shard, in the order in which they became true."""
+        """Send this step's facts for one shard, in order, and keep them until acknowledged."""
         facts = self._facts.pop(link.shard, None)
         if not facts:
             return
@@ -149,11 +151,11 @@ class Turn:
         return Ready((), tuple(self._sends), tuple(self._transfers), tuple(self._replies), alarm)
 
     def fills(self) -> tuple[TierFill, ...]:
-        """The tiers as reported to the directory, which subtracts `short` and `overhead` from the
-        node's capacity.
+        """Return the usage of each tier as reported to the directory.
 
-        That capacity already excludes the reserve. `short` is scaled accordingly, or the reserve
-        for a large configured disk could exceed a small real one.
+        The directory subtracts `short` and `overhead` from the node's capacity, which already
+        excludes the reserve. `short` is scaled accordingly, or the reserve for a large configured
+        disk could exceed a small real one.
         """
         config, warmth = self.config, self.state.warmth
         total = max(1, sum(room.slots for room in config.tiers))
@@ -166,10 +168,8 @@ class Turn:
             for fill, room in zip(fills(self.state), config.tiers, strict=True)
         )
 
-    # ---- records
-
     def number(self) -> int:
-        """A number never used before in this boot."""
+        """Return an ID that is unique in this process, for an operation, guard or fetch token."""
         number = self.state.next_number
         self.state.next_number = number + 1
         return number
@@ -179,7 +179,7 @@ class Turn:
         return copy
 
     def set_place(self, copy: Copy, place: Place) -> Copy:
-        """Swap in the place of the same tier, keeping warmth and spares in step with its stage."""
+        """Replace the copy's `Place` in the same tier, and update the LRU and spare lists."""
         tier = place.instance.tier
         warmth = self.state.warmth.get(tier)
         if warmth is not None:
@@ -200,18 +200,19 @@ class Turn:
         return self.put(evolve(copy, places=places))
 
     def allows(self, spec: Spec, tier: Tier) -> bool:
-        """Whether this node has `tier`, and the group's tenant may use it."""
+        """Return whether this node has `tier` available and the group's tenant may use it."""
         if tier is Tier.DRAM and self.config.tenant not in ("", spec.key.tenant):
             return False
         return tier in self.state.slots and tier not in self.state.withdrawn
 
     def fits(self, spec: Spec, tier: Tier) -> bool:
-        """Whether `allocate` would succeed."""
+        """Return whether `allocate_place` would succeed for this group in `tier`."""
         return self.allows(spec, tier) and spec.slots <= self.state.slots[tier].room
 
     def allocate(self, copy: CopyId, spec: Spec, tier: Tier) -> Place | None:
-        """A FILLING place in `tier`, or None: not a tier of ours, or not one for this tenant, or no
-        room.
+        """Allocate slots in `tier` and return a FILLING instance.
+
+        Return None if the tier is unavailable, reserved for another tenant or too full.
         """
         taken = take(self.state.slots[tier], spec.slots) if self.allows(spec, tier) else None
         if taken is None:
@@ -221,7 +222,7 @@ class Turn:
         return Place(Instance(copy, tier, numbers if slab else ()), numbers, Stage.FILLING)
 
     def park(self, request: Write) -> None:
-        """Keep a write until its copy has a place (`admission.admit`)."""
+        """Queue a write until its copy has been allocated (`admission.admit_queued_orders`)."""
         queue = self.state.waiting
         waiting = queue[request.copy]
         if any(parked.token == request.token for parked in waiting.writes):
@@ -236,8 +237,6 @@ class Turn:
         waiting = self.state.waiting.pop(copy, None)
         for request in waiting.writes if waiting is not None else ():
             self.refuse(request.client, request.token, copy, reason, check=check)
-
-    # ---- byte work
 
     def begin(
         self,
@@ -256,9 +255,9 @@ class Turn:
         manifest: bytes = b"",
         patient: bool = False,
     ) -> int:
-        """Note that byte work starts, and guard what it touches.
+        """Record the start of a storage operation, and guard the instances that it accesses.
 
-        Returns its job number, for the effect.
+        Return the job number to put in the effect.
         """
         job = self.number()
         self.state.works[job] = Work(
@@ -283,15 +282,15 @@ class Turn:
         return job
 
     def end(self, work: Work) -> None:
-        """The completion has arrived: nothing of this work touches bytes any more."""
+        """Remove a completed storage operation, and release its guards."""
         del self.state.works[work.job]
         for touched, where in work.touches:
             self.count_guard(touched, where, -1)
 
     def count_guard(self, copy_id: CopyId, tier: Tier, change: int) -> None:
-        """Guards name instances that are there, so the look-up finds something (USE-1)."""
+        """Add `change` to the guard count of an instance, which must exist (USE-1)."""
         if place_of(self.state.copies[copy_id], tier) is None:
-            raise InvariantViolation("USE-1", f"{copy_id} has no place in {tier.name} to guard")
+            raise InvariantViolation("USE-1", f"{copy_id} has no instance in {tier.name} to guard")
         touched, key = self.state.touched, (copy_id, tier)
         count = touched.get(key, 0) + change
         if count:

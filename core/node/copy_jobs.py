@@ -1,9 +1,9 @@
-"""Copy jobs: `Reserve`, `Fetch` and `Spill` orders, and what follows from them.
+"""Copy jobs: execution of `Reserve`, `Fetch` and `Spill` orders.
 
-A job ends once, as `CopyDone` or `CopyFailed`, and is never tried again under its copy id (why 19);
-within a job, missing blocks are asked for again. Its deadline is on the node's own clock, from the
-order's arrival. An order may come again under a new number: if its copy is known already, the node
-repeats the facts about it.
+A job ends once, with `CopyDone` or `CopyFailed`, and is never retried under its copy ID (see
+"Delayed failure" in why.md). Within a job, missing blocks are requested again. The deadline runs on
+the node's own clock, from the arrival of the order. The directory may resend an order under a new
+number; if its copy is already known, the node only reports the result again.
 """
 
 from __future__ import annotations
@@ -21,16 +21,13 @@ from pinfold.core.reports import Condition, CopyDone, CopyFailed, Sealed, TierCh
 from pinfold.core.requests import Blocks, NodeRefused, Read
 
 PASSING = ("Overloaded", "NotVerified", "TierFailed")
-"""A peer's refusals that may be gone when it is asked again; any other ends the fetch."""
-
-
-# ---- orders
+"""Refusals by the source node after which a fetch is retried. Any other fails the fetch."""
 
 
 def start(turn: Turn, body: Reserve | Fetch, tier: Tier | None) -> None:
     """Allocate the whole group in `tier` for a writer or a fetch.
 
-    Without a tier, report `CopyFailed(NO_SPACE)`.
+    If `tier` is None, no tier has space, and `CopyFailed(NO_SPACE)` is reported.
     """
     if isinstance(body, Fetch):
         reachable = body.source_address or body.source in turn.config.stores
@@ -39,7 +36,7 @@ def start(turn: Turn, body: Reserve | Fetch, tier: Tier | None) -> None:
             return
     place = None if tier is None else turn.allocate(body.copy, body.spec, tier)
     if tier is not None and tier is not body.tier and len(turn.config.tiers) > 1:
-        # The directory prefetches by this hint.
+        # Report the actual tier, because the directory uses it to decide what to prefetch.
         turn.tell(TierChanged(body.copy, tier), body.copy.shard)
     if place is None:
         _fail_at_once(turn, body, Reason.NO_SPACE)
@@ -50,7 +47,7 @@ def start(turn: Turn, body: Reserve | Fetch, tier: Tier | None) -> None:
 
 
 def _fetch(turn: Turn, body: Fetch, place: Place) -> None:
-    """A copy from another node (by `Read`) or from a store (by `CloneInstance`)."""
+    """Start fetching a copy from another node (by `Read`) or a store (by `CloneInstance`)."""
     turn.put(Copy(body.copy, body.spec, Condition.RESERVED, (place,)))
     job = _new_job(turn, body)
     if body.source_address:
@@ -69,9 +66,9 @@ def _fetch(turn: Turn, body: Fetch, place: Place) -> None:
 
 
 def take_spill(turn: Turn, order: Order, body: Spill) -> None:
-    """An object in a store from a copy of ours.
+    """Start writing a local copy to a shared store.
 
-    The running clone is the guard on our bytes; the object takes no slots.
+    The clone operation guards the local data. The new object occupies no local slots.
     """
     if is_known(turn, body.copy):
         return
@@ -102,8 +99,9 @@ def _new_job(turn: Turn, body: Fetch | Spill) -> CopyJob:
 
 
 def is_known(turn: Turn, copy_id: CopyId) -> bool:
-    """A copy id that was ordered before: no second effect; its facts are told again, should they
-    have been lost.
+    """Return whether `copy_id` was ordered before, and if so report its result again.
+
+    A duplicate order must have no second effect, but the first report may have been lost.
     """
     failed = turn.state.failed_spills.get(copy_id)
     copy = turn.state.copies.get(copy_id)
@@ -115,9 +113,9 @@ def is_known(turn: Turn, copy_id: CopyId) -> bool:
 
 
 def tell_again(turn: Turn, copy: Copy) -> None:
-    """What is true of a copy and may not have arrived.
+    """Report a copy's result again, if it has one, in case the first report was lost.
 
-    A write ends as `Sealed`, a job as `CopyDone`.
+    A completed write is reported as `Sealed`, and a completed copy job as `CopyDone`.
     """
     if copy.failed:
         turn.tell(CopyFailed(copy.id, copy.failed), copy.id.shard)
@@ -127,22 +125,22 @@ def tell_again(turn: Turn, copy: Copy) -> None:
 
 
 def _fail_at_once(turn: Turn, body: Reserve | Fetch, reason: Reason) -> None:
-    """The failure is remembered as a copy without places, until Free: an order sent again must not
-    succeed after the directory may have heard of the failure.
+    """Report an order as failed without starting it.
+
+    The failure is remembered as a copy without instances until `Free` arrives. A resent order must
+    not succeed after the directory may have received the failure.
     """
     turn.tell(CopyFailed(body.copy, reason), body.copy.shard)
     if body.copy in turn.state.copies or len(turn.state.copies) < turn.config.copies_max:
         turn.put(Copy(body.copy, body.spec, Condition.RESERVED, (), failed=reason))
 
 
-# ---- ends
-
-
 def fail(turn: Turn, copy_id: CopyId, reason: Reason) -> None:
-    """The job has failed.
+    """End a copy job, if it is still running, and report its failure.
 
-    A fetched copy's slots count until Free. A spill's object is released by this node: the store's
-    steward may be another node, and might free the object while our clone still runs.
+    A fetched copy keeps its slots until `Free`. This node releases a spill's object itself, because
+    the store's steward may be another node, which could free the object while the clone is still
+    running.
     """
     job = turn.state.jobs.pop(copy_id, None)
     if job is None:
@@ -171,8 +169,10 @@ def _done(turn: Turn, job: CopyJob) -> None:
 
 
 def cloned(turn: Turn, work: Work, event: InstanceCloned) -> None:
-    """A clone from a store is a copy of ours now; a spilled object is the store's, and no record
-    stays here.
+    """Finish a copy job after its clone from or to a shared store.
+
+    A fetched copy becomes readable on this node. A spilled object belongs to the store, so its
+    local record is deleted.
     """
     job = turn.state.jobs.get(work.copy)
     copy = turn.state.copies[work.copy]
@@ -188,7 +188,10 @@ def cloned(turn: Turn, work: Work, event: InstanceCloned) -> None:
 
 
 def not_cloned(turn: Turn, work: Work, event: WorkFailed) -> None:
-    """If a spill finds its source LOST or CORRUPT, that place of the source copy is bad (why 8)."""
+    """Fail a copy job after its clone has failed.
+
+    If a spill found its source LOST or CORRUPT, that source instance is discarded too.
+    """
     fail(turn, work.copy, event.reason)
     if event.reason in (Reason.LOST, Reason.CORRUPT):
         for touched, tier in work.touches:
@@ -202,12 +205,11 @@ def _settle_touched(turn: Turn, work: Work) -> None:
         settle(turn, touched)
 
 
-# ---- a fetch from a node
-
-
 def ask(turn: Turn, job: CopyJob) -> None:
-    """Send `Read`s for missing blocks, as far as there is room on the way from the source: the next
-    one comes while this one is stored. If none is missing, verify, once all stores are done.
+    """Request a fetch's missing blocks from the source, up to the limit of bytes in flight.
+
+    Requests are pipelined, so that the next blocks arrive while earlier ones are being stored. Once
+    all blocks have been received and stored, start verification.
     """
     copy, config = turn.state.copies[job.copy], turn.config
     sizes = copy.spec.sizes
@@ -251,16 +253,17 @@ def ask(turn: Turn, job: CopyJob) -> None:
 
 
 def _under_way(turn: Turn, source: Peer) -> int:
-    """Bytes that fetches have asked of `source`."""
+    """Return the bytes that all fetches have requested from `source` and not yet received."""
     return sum(
         [job.asked_bytes for job in turn.state.jobs.values() if job.source_address == source]
     )
 
 
 def _go_on(turn: Turn, source: Peer) -> None:
-    """Fetches that have waited for others from `source`, in order, as far as there is room now."""
+    """Resume the fetches that wait for `source`, in order, up to the limit of bytes in flight."""
     for copy in list(turn.state.jobs):
-        job = turn.state.jobs.get(copy)  # an earlier one may have failed, and let others go on
+        # A failure earlier in this loop may have resumed or ended it.
+        job = turn.state.jobs.get(copy)
         if job is not None and job.source_address == source and job.ask_at and not job.asked:
             if _under_way(turn, source) >= turn.config.fetches_bytes_max:
                 return
@@ -268,9 +271,9 @@ def _go_on(turn: Turn, source: Peer) -> None:
 
 
 def blocks_came(turn: Turn, event: Blocks) -> None:
-    """Store the blocks that are missing.
+    """Store the blocks that a fetch has received, and request more.
 
-    Late and repeated blocks are dropped, and so is a message that contradicts itself.
+    Late blocks, duplicates and malformed messages are ignored.
     """
     job = _job_of(turn, event.token, event.copy)
     if job is None:
@@ -318,7 +321,7 @@ def blocks_came(turn: Turn, event: Blocks) -> None:
 
 
 def fetch_stored(turn: Turn, work: Work) -> None:
-    """Blocks of a fetch are in place; after the last, verify."""
+    """Record the blocks that a fetch has stored, and start verification after the last one."""
     job = turn.state.jobs.get(work.copy)
     if job is not None:
         mask = mask_of(work.blocks)
@@ -331,9 +334,9 @@ def fetch_stored(turn: Turn, work: Work) -> None:
 
 
 def fetch_verified(turn: Turn, work: Work, event: InstanceVerified) -> None:
-    """The bytes were read back.
+    """Complete a fetch if its stored data matches the order's manifest, and otherwise fail it.
 
-    If they fit the order's manifest, the job is done and the source is not needed any more.
+    After completion, the source copy is no longer needed.
     """
     job = turn.state.jobs.get(work.copy)
     if job is not None and event.manifest != job.manifest:
@@ -345,13 +348,13 @@ def fetch_verified(turn: Turn, work: Work, event: InstanceVerified) -> None:
 
 
 def fetch_failed(turn: Turn, work: Work, event: WorkFailed) -> None:
-    """A store or the verification has failed."""
+    """Fail a fetch whose blocks could not be stored or verified."""
     fail(turn, work.copy, event.reason)
     settle(turn, work.copy)
 
 
 def peer_refused(turn: Turn, event: NodeRefused) -> None:
-    """The source says no: for now, or for good."""
+    """Retry a fetch after a transient refusal by the source, or fail it after any other."""
     job = _job_of(turn, event.token, event.copy)
     if job is None or not job.ask_at:
         turn.drop()
@@ -362,7 +365,10 @@ def peer_refused(turn: Turn, event: NodeRefused) -> None:
 
 
 def peer_unreachable(turn: Turn, event: PeerUnreachable) -> None:
-    """A hint: no use in waiting the whole time-out. Never a reason to give up (rule 7)."""
+    """Retry fetches from an unreachable peer early, instead of waiting for their timeout.
+
+    The event is only a hint, so it never fails a fetch.
+    """
     waiting = [
         job for job in turn.state.jobs.values() if job.ask_at and job.source_address == event.peer
     ]
@@ -379,7 +385,7 @@ def _job_of(turn: Turn, token: str, source_copy: CopyId) -> CopyJob | None:
 
 
 def drive_jobs(turn: Turn) -> None:
-    """On Tick: deadlines first, then what has waited long enough is asked for again."""
+    """On each `Tick`, fail the copy jobs past their deadline, and resend timed-out requests."""
     for copy in list(turn.state.jobs):
         job = turn.state.jobs[copy]
         if job.deadline <= turn.now:

@@ -1,9 +1,14 @@
-"""How bytes go: Free, release under guards, retry, quarantine, loss.
+"""Releasing storage: `Free` orders, retries, quarantine and data loss; also shared-store scans.
 
-The order is always: no new guards; the last guard ends; `ReleaseInstance`; its completion; only
-then are the slots free or in quarantine (USE-1), and only then is the copy forgotten and `Freed`
-told. A release that fails keeps its slots counted, is tried again with growing back-off, and is
-named in each heartbeat.
+A release always takes these steps in order:
+
+1. New guards are refused.
+2. After the last guard ends, `ReleaseInstance` is issued.
+3. When it completes, the slots become free or quarantined (USE-1).
+4. The copy's record is deleted, and `Freed` is reported.
+
+A failed release keeps its slots counted, is retried with exponential backoff, and is listed in each
+heartbeat.
 """
 
 from __future__ import annotations
@@ -50,13 +55,13 @@ from pinfold.core.reports import (
 )
 
 SCAN_PART: Final = 2**16
-"""Objects of a store that one report names: the list of a large store is longer than a message may
-be.
+"""Maximum objects per `StoreScanned` report, because the listing of a large store exceeds the
+message size limit.
 """
 
 
 def take_free(turn: Turn, order: Order, body: Free) -> None:
-    """`Free`: safe to repeat; for an unknown copy `Freed` is true at once."""
+    """Handle a `Free` order. It is idempotent: an unknown copy is reported `Freed` at once."""
     copy = turn.state.copies.get(body.copy)
     turn.state.failed_spills.pop(body.copy, None)
     if copy is None:
@@ -66,9 +71,9 @@ def take_free(turn: Turn, order: Order, body: Free) -> None:
 
 
 def take_free_object(turn: Turn, order: Order, body: FreeObject) -> None:
-    """`FreeObject`: as `Free`, for an object of a store.
+    """Handle a `FreeObject` order, which deletes an object from a shared store.
 
-    Our own spill to it, if one runs, ends first.
+    If this node is still spilling to that object, the spill ends first.
     """
     state = turn.state
     copy = state.copies.get(body.copy)
@@ -81,7 +86,7 @@ def take_free_object(turn: Turn, order: Order, body: FreeObject) -> None:
 
 
 def take_scan(turn: Turn, order: Order, body: Scan) -> None:
-    """`Scan`: one listing at a time per store and shard.
+    """Handle a `Scan` order, unless a listing of that store and shard is already running.
 
     The directory repeats an order that was skipped or has failed.
     """
@@ -105,8 +110,10 @@ def take_scan(turn: Turn, order: Order, body: Scan) -> None:
 
 
 def store_listed(turn: Turn, work: Work, event: StoreListed) -> None:
-    """Tell what the store has, unless the order's registration is over: its number would mean
-    another order now.
+    """Report a shared store's listing to the directory.
+
+    The listing is discarded if the term or incarnation has changed since the `Scan`, because its
+    order number would now identify another order.
     """
     shard, term, incarnation, number = work.order
     link = turn.state.links[shard]
@@ -129,13 +136,10 @@ def store_listed(turn: Turn, work: Work, event: StoreListed) -> None:
         turn.send(link.peer, Report(turn.config.name, incarnation, (fact,)))
 
 
-# ---- letting go
-
-
 def let_go(turn: Turn, copy: Copy, *, wanted: bool) -> None:
-    """The copy is FREEING from now on: its job and its write end, every place retires.
+    """Mark a copy FREEING, end its copy job and write, and retire all its instances.
 
-    `wanted`: `Freed` is owed.
+    `free_ordered` is true if the directory ordered this and so expects a `Freed` report.
     """
     end_job(turn, copy.id)
     turn.stop_waiting(copy.id, "Freeing", "not_freeing")
@@ -151,16 +155,16 @@ def let_go(turn: Turn, copy: Copy, *, wanted: bool) -> None:
 
 
 def end_job(turn: Turn, copy: CopyId) -> None:
-    """No new work for this job; work that runs stays a guard until its completion."""
+    """Remove a copy's job. Its running storage operations keep their guards until they complete."""
     job = turn.state.jobs.pop(copy, None)
     if job is not None:
         turn.state.tokens.pop(job.token, None)
 
 
 def settle(turn: Turn, copy_id: CopyId) -> None:
-    """Release the retiring places that nobody touches, and forget the copy when it has none left.
+    """Release a copy's unguarded RETIRING instances, and delete a FREEING copy that has none left.
 
-    Call it after any guard or work on the copy has ended.
+    Call this whenever a guard or storage operation on the copy has ended.
     """
     copy = turn.state.copies.get(copy_id)
     if copy is None:
@@ -187,7 +191,7 @@ def release(turn: Turn, copy_id: CopyId, instance: Instance) -> None:
 
 
 def released(turn: Turn, work: Work, event: InstanceReleased) -> None:
-    """The bytes are gone: now, and not before, the slots may be used again."""
+    """Free or quarantine the slots of a released instance. They must not be reused earlier."""
     state = turn.state
     copy = state.copies[work.copy]
     place = place_of(copy, work.tier)
@@ -209,9 +213,9 @@ def released(turn: Turn, work: Work, event: InstanceReleased) -> None:
 
 
 def release_failed(turn: Turn, work: Work, event: WorkFailed) -> None:
-    """The slots stay counted, and the release is tried again.
+    """Schedule a retry of a failed release, whose slots stay counted meanwhile.
 
-    If the bytes were gone already (LOST), it is done.
+    If the data was already gone (LOST), the release counts as complete.
     """
     if event.reason is Reason.LOST:
         released(turn, work, InstanceReleased(event.job, event.copy))
@@ -226,10 +230,10 @@ def release_failed(turn: Turn, work: Work, event: WorkFailed) -> None:
 
 
 def retry_releases(turn: Turn) -> None:
-    """On Tick: try again the releases that are due.
+    """On each `Tick`, retry the failed releases that are due.
 
-    While one runs its entry stays, so that heartbeats name it. Its `at` is 0 meanwhile: with a time
-    in the past the node would ask for one Tick after the other.
+    The entry stays during a retry, so that heartbeats still list it. Its `at` is 0 meanwhile,
+    because a time in the past would make the node request ticks continuously.
     """
     for key, unreleased in list(turn.state.unreleased.items()):
         if 0 < unreleased.at <= turn.now:
@@ -240,11 +244,8 @@ def retry_releases(turn: Turn) -> None:
                 release(turn, key[0], place.instance)
 
 
-# ---- quarantine and loss
-
-
 def writer_uncertain(turn: Turn, event: WriterUncertain) -> None:
-    """A late writer to this copy can't be ruled out: when it goes, its slots go to quarantine."""
+    """Mark a copy's slots for quarantine on release, because a delayed write may reach them."""
     copy = turn.state.copies.get(event.copy)
     if copy is None or copy.uncertain:
         turn.drop()
@@ -253,8 +254,9 @@ def writer_uncertain(turn: Turn, event: WriterUncertain) -> None:
 
 
 def quarantine_lifted(turn: Turn, event: QuarantineLifted) -> None:
-    """Nobody can write there any more: slots in quarantine are free, slots on their way need not go
-    there.
+    """Free a copy's quarantined slots, because no delayed write can reach them any more.
+
+    Slots of the copy that are released later skip quarantine.
     """
     state = turn.state
     copy = state.copies.get(event.copy)
@@ -270,10 +272,11 @@ def quarantine_lifted(turn: Turn, event: QuarantineLifted) -> None:
 
 
 def place_is_bad(turn: Turn, copy_id: CopyId, tier: Tier, reason: Reason) -> None:
-    """The bytes of one place are LOST or CORRUPT.
+    """Discard a copy's instance in `tier`, whose data is LOST or CORRUPT.
 
-    Another place takes over, be it a spare. Without one the copy is lost: the directory is told at
-    once, so that it sends no more readers here, and the slots are released like those of any copy.
+    Another instance takes over, possibly a spare. If there is none, the copy is lost. The loss is
+    reported at once, so that the directory stops routing readers here, and the slots are released
+    as usual.
     """
     copy = turn.state.copies.get(copy_id)
     place = None if copy is None else place_of(copy, tier)
@@ -293,9 +296,10 @@ def place_is_bad(turn: Turn, copy_id: CopyId, tier: Tier, reason: Reason) -> Non
 
 
 def step_down(turn: Turn, copy: Copy, place: Place, spare: Place, *, bad: bool = False) -> None:
-    """The spare is read from now on, and `place` retires.
+    """Make the spare the readable instance of a copy, and retire `place`.
 
-    The spare has slots again: they are free, as nobody else is there.
+    The spare gets slots again, which always succeeds because spares occupy only free space. `bad`
+    means that `place` is lost or corrupt, which exempts the move from `local_moves_max`.
     """
     source, target = place.instance.tier, spare.instance.tier
     again = turn.allocate(copy.id, copy.spec, target)

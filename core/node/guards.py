@@ -1,9 +1,9 @@
-"""Guards that others hold: processes and peers that touch bytes themselves (rule 6).
+"""Guards for processes and peers that access a copy's memory directly (see Guards in protocol.md).
 
-A guard names an instance, not just a copy. It is given if the instance is verified (for writing:
-being filled), its copy is not being freed, and the node will be told of its owner's end. It ends by
-`Let`, by the kernel's word that the process has exited, or by withdrawal of the peer's
-registration, never by time. What has ended is settled: a place that was waiting for it is released.
+A guard protects one instance of a copy. It is granted if the instance is verified (for a write,
+still being filled), the copy is not being freed, and the node can detect the owner's exit. It ends
+on `Let`, on the exit of the owner's process, or on withdrawal of the peer's registration, and never
+by timeout. A retiring instance is released when its last guard ends.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from pinfold.core.requests import Acquire, Guarded, Let, LetGo
 
 
 def why_unreadable(copy: Copy | None) -> tuple[str, str]:
-    """`(refusal, check)` that forbids reading this copy, or `("", "")`."""
+    """Return the `(reason, check)` that forbids reading a copy, or `("", "")` if it is allowed."""
     if copy is None or copy.store:
         return "StaleCopy", "copy_known"
     if copy.condition is Condition.FREEING:
@@ -31,14 +31,14 @@ def why_unreadable(copy: Copy | None) -> tuple[str, str]:
 
 
 def why_unwritable(copy: Copy | None, client: str) -> tuple[str, str]:
-    """`(refusal, check)` that forbids `client` to write this copy, or `("", "")`."""
+    """Return the `(reason, check)` that forbids `client` to write, or `("", "")` if it may."""
     if copy is None or copy.store:
         return "StaleCopy", "copy_known"
     if copy.condition is Condition.FREEING:
         return "Freeing", "not_freeing"
     if copy.condition is Condition.VERIFIED:
         return "BadRequest", "write_not_ended"
-    if copy.failed:  # before the writer: there is none if nothing could be reserved for him
+    if copy.failed:  # checked first, because a failed reservation records no writer
         return "StaleCopy", "not_failed"
     if copy.writer != client:
         return "BadRequest", "is_the_writer"
@@ -50,9 +50,10 @@ def why_unwritable(copy: Copy | None, client: str) -> tuple[str, str]:
 
 
 def acquire(turn: Turn, request: Acquire) -> None:
-    """Give a guard.
+    """Grant a guard, or refuse the request.
 
-    The same `(client, token)` gets the same guard while it lives: a lost answer leaks nothing.
+    A repeated `(client, token)` gets the same guard while it is held, so a lost response leaks
+    nothing.
     """
     state = turn.state
     before = state.grants.get((request.client, request.token))
@@ -119,7 +120,7 @@ def _answer(turn: Turn, guard: Guard) -> None:
 
 
 def let(turn: Turn, request: Let) -> None:
-    """End a guard at its holder's word; to anybody else there is no such guard."""
+    """Release a guard at its holder's request. Other clients get `UnknownGuard`."""
     guard = turn.state.guards.get(request.guard)
     if guard is None or guard.client != request.client:
         turn.deny(request, "UnknownGuard", check="guard_known")
@@ -136,7 +137,10 @@ def end_guard(turn: Turn, guard: Guard) -> None:
 
 
 def owner_gone(turn: Turn, event: ProcessExited | RegistrationWithdrawn) -> None:
-    """The kernel's or the transport's word: nothing of this owner can touch bytes any more."""
+    """Release the guards of an exited process or a withdrawn peer registration.
+
+    The kernel or the transport has confirmed that the owner can no longer access data.
+    """
     gone = [guard for guard in turn.state.guards.values() if guard.owner == event.owner]
     for guard in gone:
         end_guard(turn, guard)
@@ -144,8 +148,9 @@ def owner_gone(turn: Turn, event: ProcessExited | RegistrationWithdrawn) -> None
 
 
 def peer_gone(turn: Turn, event: PeerGone) -> None:
-    """A registration is over, for one shard: incarnations are numbered per shard, so only guards on
-    its copies end.
+    """Release the guards of a peer node whose registration has ended.
+
+    Incarnations are numbered per shard, so only guards on that shard's copies are released.
     """
     owner = f"peer:{event.node}/{event.incarnation}"
     gone = [
@@ -157,9 +162,7 @@ def peer_gone(turn: Turn, event: PeerGone) -> None:
 
 
 def peers_of(state: NodeState, shard: int) -> tuple[tuple[NodeName, int], ...]:
-    """The registrations of other nodes that own guards on copies of this shard:
-    `(node, incarnation)`, each once.
-    """
+    """Return the distinct `(node, incarnation)` of the peers that guard copies of `shard`."""
     found: dict[tuple[NodeName, int], None] = {}
     for guard in state.guards.values():
         kind, _, peer = guard.owner.partition(":")
@@ -170,7 +173,7 @@ def peers_of(state: NodeState, shard: int) -> tuple[tuple[NodeName, int], ...]:
 
 
 def writer_guard(state: NodeState, copy: CopyId) -> Guard | None:
-    """A live write guard on the copy: while there is one, its bytes may still change."""
+    """Return a write guard on the copy, or None. While one is held, the data may still change."""
     for guard in state.guards.values():
         if guard.write and guard.copy == copy:
             return guard
@@ -178,12 +181,12 @@ def writer_guard(state: NodeState, copy: CopyId) -> Guard | None:
 
 
 def stays(state: NodeState, copy: CopyId) -> bool:
-    """Whether somebody keeps the copy in its tier."""
+    """Return whether a guard with `stay` keeps the copy in its current tier."""
     return any(guard.stay and guard.copy == copy for guard in state.guards.values())
 
 
 def guard_lines(state: NodeState) -> tuple[str, ...]:
-    """Guards and running work, for people."""
+    """Describe each guard and running storage operation in one line, for status output."""
     guards = [
         f"guard {g.guard} on {g.copy} in {g.tier.name} by {g.owner}" for g in state.guards.values()
     ]
@@ -192,9 +195,7 @@ def guard_lines(state: NodeState) -> tuple[str, ...]:
 
 
 def stuck_lines(state: NodeState, now: int, guard_stuck_ms: int, lines_max: int) -> tuple[str, ...]:
-    """What should have ended long ago, by name: reads, guards, running work, releases that fail
-    (rule 6).
-    """
+    """Describe overdue guards and operations, and failing tiers and releases, for a heartbeat."""
     since = now - guard_stuck_ms
     lines = [
         f"reads of {tier.name} fail, and none has succeeded for {now - failed} ms"
@@ -219,7 +220,7 @@ def stuck_lines(state: NodeState, now: int, guard_stuck_ms: int, lines_max: int)
 
 
 def stores_running(state: NodeState, copy: CopyId) -> list[tuple[int, str, str]]:
-    """`(bits of its blocks, client, token)` of each running store to the copy."""
+    """Return `(block mask, client, token)` of each running `StoreBlocks` operation on the copy."""
     return [
         (mask_of(work.blocks), work.client, work.token)
         for work in state.works.values()

@@ -1,9 +1,8 @@
-"""A node's part of the invariants: named functions over its state, run after each step by tests and
-checkers.
+"""Invariant checks on a node's state, which tests and checkers run after each step.
 
-Each raises `InvariantViolation` under its id. `NODE_INVARIANTS` maps ids to functions; the whole
-list is in `core/invariants.py`. `links_never_fall` compares two states (FENCE-1's "never falls"),
-for callers that keep the one before.
+Each raises `InvariantViolation` with its invariant ID. `NODE_INVARIANTS` maps IDs to checks, and
+`core/invariants.py` lists all invariants. `check_links_monotonic` compares two states (FENCE-1), so
+it is only for callers that keep the previous state.
 """
 
 from __future__ import annotations
@@ -26,9 +25,7 @@ def _must(true: bool, invariant: str, what: str) -> None:
 
 
 def guards_are_recounted(state: NodeState, _config: NodeConfig) -> None:
-    """USE-1: each guard and each running work touches a place that is there; a place counts exactly
-    those.
-    """
+    """USE-1: check that guarded instances exist, and that their guard counts match a recount."""
     touched: dict[tuple[CopyId, Tier], int] = {}
     for guard in state.guards.values():
         touched[(guard.copy, guard.tier)] = touched.get((guard.copy, guard.tier), 0) + 1
@@ -38,7 +35,7 @@ def guards_are_recounted(state: NodeState, _config: NodeConfig) -> None:
     _must(
         touched == state.touched,
         "USE-1",
-        f"guards are counted as {state.touched}, and are {touched}",
+        f"guard counts are {state.touched}, but a recount gives {touched}",
     )
     there = {
         (copy.id, place.instance.tier) for copy in state.copies.values() for place in copy.places
@@ -46,13 +43,15 @@ def guards_are_recounted(state: NodeState, _config: NodeConfig) -> None:
     _must(
         touched.keys() <= there,
         "USE-1",
-        f"guards on places that are gone: {sorted(touched.keys() - there)}",
+        f"guards on missing instances: {sorted(touched.keys() - there)}",
     )
 
 
 def nothing_in_use_is_released(state: NodeState, _config: NodeConfig) -> None:
-    """USE-1: a place that somebody touches is not being released; exactly the RELEASING places have
-    a release, running or due.
+    """USE-1: check that no guarded instance is being released.
+
+    Exactly the RELEASING instances must have a running or scheduled release, and a RETIRING
+    instance must still be guarded.
     """
     releases = {(w.copy, w.tier) for w in state.works.values() if w.kind is Kind.RELEASE}
     for copy in state.copies.values():
@@ -84,9 +83,7 @@ def nothing_in_use_is_released(state: NodeState, _config: NodeConfig) -> None:
 
 
 def slots_have_one_user(state: NodeState, _config: NodeConfig) -> None:
-    """USE-1: no slot belongs to two places, or to a place and the free list, or to a place and
-    quarantine.
-    """
+    """USE-1: check that each slot is exactly one of free, quarantined or in one instance."""
     taken = {tier: [0] * len(slots.free) for tier, slots in state.slots.items()}
     users = [
         (copy.id, place.instance.tier, place.slots)
@@ -113,7 +110,7 @@ def slots_have_one_user(state: NodeState, _config: NodeConfig) -> None:
 
 
 def used_is_recount(state: NodeState, _config: NodeConfig) -> None:
-    """CAP-1: used = recount of the allocator <= capacity; quarantine likewise."""
+    """CAP-1: check each tier's `used` and `quarantined` counters against a recount."""
     for tier, slots in state.slots.items():
         free = sum([page.bit_count() for page in slots.free])
         _must(
@@ -135,19 +132,21 @@ def used_is_recount(state: NodeState, _config: NodeConfig) -> None:
 
 
 def two_places_are_few(state: NodeState, config: NodeConfig) -> None:
-    """CAP-1: only moving copies have slots twice, and only as many move as `local_moves_max`
-    allows.
-    """
+    """CAP-1: check that only moving copies occupy two tiers, within the `local_moves_max` limit."""
     chosen = sum(not move.extra for move in state.moves.values())
     _must(chosen <= config.local_moves_max, "CAP-1", f"{chosen} local moves")
     if state.started:
         for copy in state.copies.values():
             twice = len([place for place in copy.places if place.slots]) > 1
-            _must(not twice or copy.id in state.moves, "CAP-1", f"{copy.id} is doubled, not moving")
+            _must(
+                not twice or copy.id in state.moves,
+                "CAP-1",
+                f"{copy.id} occupies two tiers but is not moving",
+            )
 
 
 def spares_are_in_nobodys_way(state: NodeState, _config: NodeConfig) -> None:
-    """CAP-1: spares have no slots, are listed, and fit beside what has slots."""
+    """CAP-1: check that spares own no slots, are listed, and fit in their tier's free space."""
     found: dict[Tier, dict[CopyId, int]] = {tier: {} for tier in state.spares}
     for copy in state.copies.values():
         for place in copy.places:
@@ -159,7 +158,7 @@ def spares_are_in_nobodys_way(state: NodeState, _config: NodeConfig) -> None:
         _must(
             set(spares) == set(found[tier]),
             "CAP-1",
-            f"the listed spares of {tier.name} are not those that are there",
+            f"the listed spares of {tier.name} differ from its spare instances",
         )
         _must(
             slots.spare == sum(found[tier].values()),
@@ -174,32 +173,33 @@ def spares_are_in_nobodys_way(state: NodeState, _config: NodeConfig) -> None:
 
 
 def readable_is_verified(state: NodeState, _config: NodeConfig) -> None:
-    """COPY-1: a place may be given to readers only in a copy that was verified against a
-    manifest.
-    """
+    """COPY-1: check that only copies verified against a manifest have a readable instance."""
     for copy in state.copies.values():
         if copy.condition is Condition.VERIFIED:
             _must(copy.manifest != b"", "COPY-1", f"{copy.id} is verified without a manifest")
             _must(
                 not copy.failed and copy.ending is None,
                 "COPY-1",
-                f"{copy.id} failed, or its write goes on",
+                f"{copy.id} is verified, but has failed or has a pending seal",
             )
         else:
             ready = any(place.stage in (Stage.VERIFIED, Stage.SPARE) for place in copy.places)
             _must(
-                not ready, "COPY-1", f"{copy.id} is {copy.condition.name} and has a readable place"
+                not ready,
+                "COPY-1",
+                f"{copy.id} is {copy.condition.name} and has a readable instance",
             )
 
 
 def verified_has_a_place(state: NodeState, _config: NodeConfig) -> None:
-    """COPY-2, the node's part: a verified copy has a verified instance; warmth lists exactly
-    those.
+    """COPY-2: check that each verified copy has a verified instance.
+
+    The LRU lists must contain exactly the verified instances.
     """
     for copy in state.copies.values():
         if copy.condition is Condition.VERIFIED:
             ready = any(place.stage is Stage.VERIFIED for place in copy.places)
-            _must(ready, "COPY-2", f"{copy.id} is verified and has no verified place")
+            _must(ready, "COPY-2", f"{copy.id} is verified but has no verified instance")
     for tier, warmth in state.warmth.items():
         there = {
             copy.id
@@ -215,38 +215,36 @@ def verified_has_a_place(state: NodeState, _config: NodeConfig) -> None:
 
 
 def freeing_is_final(state: NodeState, _config: NodeConfig) -> None:
-    """COPY-3: a copy that is being freed has no job, no pending end and no place that could be
-    given to anybody.
-    """
+    """COPY-3: check that a FREEING copy has no copy job, pending seal or usable instance."""
     for copy in state.copies.values():
         if copy.condition is Condition.FREEING:
             _must(
                 copy.id not in state.jobs and copy.ending is None,
                 "COPY-3",
-                f"{copy.id} has work left to begin",
+                f"{copy.id} is FREEING but has a copy job or pending seal",
             )
             for place in copy.places:
                 _must(
                     place.stage >= Stage.RETIRING,
                     "COPY-3",
-                    f"{copy.id} is FREEING, place {place.stage.name}",
+                    f"{copy.id} is FREEING but has a {place.stage.name} instance",
                 )
 
 
 def checksums_are_the_manifests(state: NodeState, _config: NodeConfig) -> None:
-    """BYTES-1: what reads are compared with is what was sealed."""
+    """BYTES-1: check that the checksums used to verify reads hash to the sealed manifest."""
     for copy in state.copies.values():
         if copy.condition is Condition.VERIFIED and copy.checksums:
             found = manifest_hash(copy.spec.checksum, copy.spec.sizes, copy.checksums)
             _must(
                 found == copy.manifest,
                 "BYTES-1",
-                f"{copy.id}: the known checksums are not the manifest's",
+                f"{copy.id}: the checksums do not match the manifest",
             )
 
 
 def orders_come_from_registrations(state: NodeState, _config: NodeConfig) -> None:
-    """FENCE-1: without an incarnation no order was taken."""
+    """FENCE-1: check that no order was accepted before the node had an incarnation."""
     for link in state.links.values():
         _must(
             link.incarnation > 0 or (link.number, link.term) == (0, 0),
@@ -256,15 +254,13 @@ def orders_come_from_registrations(state: NodeState, _config: NodeConfig) -> Non
 
 
 def tables_keep_their_limits(state: NodeState, config: NodeConfig) -> None:
-    """ANSWER-1 needs rule 13: what waits is bounded, has an end, and names something that is
-    there.
-    """
+    """ANSWER-1: check that pending work is bounded, refers to existing records and can finish."""
     _must(len(state.guards) <= config.guards_max, "ANSWER-1", "guards above their limit")
     _must(len(state.jobs) <= config.jobs_max, "ANSWER-1", "jobs above their limit")
     _must(
         sorted(state.grants.values()) == sorted(state.guards),
         "ANSWER-1",
-        "grants are not the guards",
+        "the token index differs from the guards",
     )
     for token, copy_id in state.tokens.items():
         job = state.jobs.get(copy_id)
@@ -273,16 +269,18 @@ def tables_keep_their_limits(state: NodeState, config: NodeConfig) -> None:
         waits = (
             job.ask_at > 0 or job.storing or any(w.copy == job.copy for w in state.works.values())
         )
-        _must(bool(waits), "ANSWER-1", f"the job of {job.copy} waits for nothing")
+        _must(bool(waits), "ANSWER-1", f"the copy job of {job.copy} cannot make progress")
     for copy in state.copies.values():
         if copy.ending is not None:
             running = any(w.copy == copy.id for w in state.works.values())
-            _must(running, "ANSWER-1", f"the end of the write of {copy.id} waits for nothing")
+            _must(running, "ANSWER-1", f"the pending seal of {copy.id} cannot make progress")
 
 
 def waiting_ends(state: NodeState, config: NodeConfig) -> None:
-    """ANSWER-1: orders wait only for local moves, exactly the copies without a place wait, and
-    parked writes are bounded.
+    """ANSWER-1: check that the admission queue can make progress.
+
+    Orders may wait only while a local move runs. The queue must hold exactly the copies that have
+    no instance and have not failed, and parked writes must be within their limit.
     """
     _must(
         not state.waiting or bool(state.moves),
@@ -293,22 +291,23 @@ def waiting_ends(state: NodeState, config: NodeConfig) -> None:
     _must(
         placeless == set(state.waiting),
         "ANSWER-1",
-        "the admission queue differs from the copies without a place",
+        "the admission queue differs from the copies without an instance",
     )
     parked = sum(len(waiting.writes) for waiting in state.waiting.values())
     _must(parked <= config.writes_max, "ANSWER-1", "parked writes above their limit")
 
 
 def links_never_fall(before: NodeState, after: NodeState) -> None:
-    """FENCE-1, EPOCH-1: over one step term and incarnation never fall, nor the number within them;
-    fenced is final.
+    """FENCE-1, EPOCH-1: check that a step decreases no term, incarnation or order number.
+
+    The order number restarts only with a new term or incarnation. A fenced node must stay fenced.
     """
     for shard, old in before.links.items():
         new = after.links[shard]
         _must(
             new.term >= old.term and new.incarnation >= old.incarnation,
             "EPOCH-1",
-            f"shard {shard} went back",
+            f"shard {shard}: term or incarnation decreased",
         )
         if (new.term, new.incarnation) == (old.term, old.incarnation):
             _must(
@@ -316,7 +315,7 @@ def links_never_fall(before: NodeState, after: NodeState) -> None:
                 "FENCE-1",
                 f"shard {shard}: number {old.number} -> {new.number}",
             )
-    _must(after.fenced or not before.fenced, "FENCE-1", "a fenced node came back")
+    _must(after.fenced or not before.fenced, "FENCE-1", "a fenced node became unfenced")
 
 
 NODE_INVARIANTS: Final[dict[str, tuple[Check, ...]]] = {
@@ -332,7 +331,7 @@ NODE_INVARIANTS: Final[dict[str, tuple[Check, ...]]] = {
 
 
 def check_node(state: NodeState, config: NodeConfig) -> None:
-    """All of them. Raises `InvariantViolation`."""
+    """Check all invariants of a node's state. Raises `InvariantViolation`."""
     for checks in NODE_INVARIANTS.values():
         for check in checks:
             check(state, config)

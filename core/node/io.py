@@ -1,8 +1,8 @@
-"""Writing and reading: `Write`, `EndWrite`, `AbortWrite`, `Read`, and the completions of their byte
-work.
+"""A node's data path: `Write`, `EndWrite`, `AbortWrite`, `Read` and their I/O completions.
 
-A write ends here, with a manifest: the node reads back what is really there and only then calls the
-copy verified (why 8). A read gives bytes whose checksums it has compared, or an error (BYTES-1).
+A write ends by sealing: the node rereads the stored data and compares it with the writer's manifest
+before it marks the copy verified (see "Incomplete write" in why.md). A read returns either data
+whose checksums were verified or an error (BYTES-1).
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from pinfold.core.requests import (
 
 
 def bad_blocks(blocks: tuple[int, ...], count: int) -> bool:
-    """Whether these are not distinct indices of a group of `count` blocks, at least one of them."""
+    """Return whether `blocks` is empty, has duplicates, or has an index outside `range(count)`."""
     return (
         not blocks
         or min(blocks) < 0
@@ -51,26 +51,23 @@ def bad_blocks(blocks: tuple[int, ...], count: int) -> bool:
 
 
 def too_many(turn: Turn, kind: Kind, limit: int) -> bool:
-    """Whether `limit` works of this kind run.
+    """Return whether at least `limit` storage operations of this kind are running.
 
-    All work is counted first: that alone answers nearly always.
+    The total is compared first, which nearly always avoids counting by kind.
     """
     works = turn.state.works
     return len(works) >= limit and sum(1 for work in works.values() if work.kind is kind) >= limit
 
 
-# ---- writing
-
-
 def write(turn: Turn, request: Write) -> None:
-    """Store blocks of a reserved copy; the running store is the write guard."""
+    """Store blocks of a reserved copy. The storage operation acts as the write guard."""
     copy = turn.state.copies.get(request.copy)
     if (
         request.manifest
         and copy is not None
         and (copy.condition is Condition.VERIFIED or _is_of(copy.ending, request))
     ):
-        end_write(turn, request)  # repeated: these blocks are there
+        end_write(turn, request)  # a retry: these blocks are already stored
         return
     if copy is not None and copy.condition is Condition.VERIFIED and _has_them(copy, request):
         turn.reply(
@@ -109,10 +106,10 @@ def write(turn: Turn, request: Write) -> None:
         mask = mask_of(request.blocks)
         for running, client, token in stores_running(turn.state, copy.id):
             if (client, token) == (request.client, request.token):
-                turn.drop()  # repeated while it runs: its answer is on the way
+                turn.drop()  # duplicate of a running write, which will respond
                 return
             if running & mask:
-                # nobody can say which of two stores to one block is the later one
+                # Concurrent writes to one block have no defined order.
                 turn.deny(
                     request,
                     "Overloaded",
@@ -138,9 +135,7 @@ def write(turn: Turn, request: Write) -> None:
 
 
 def _has_them(copy: Copy, request: Write) -> bool:
-    """Whether the copy was sealed with these very blocks, by who sends them again: the answer was
-    lost.
-    """
+    """Return whether the writer is resending blocks of a sealed copy, after a lost response."""
     known = copy.checksums
     if copy.writer != request.client or bad_blocks(request.blocks, len(known)):
         return False
@@ -148,7 +143,7 @@ def _has_them(copy: Copy, request: Write) -> bool:
 
 
 def note_stored(copy: Copy, blocks: tuple[int, ...], checksums: tuple[int, ...]) -> Copy:
-    """The copy with these blocks there and their checksums known."""
+    """Return the copy with these blocks marked as stored and their checksums recorded."""
     known = list(copy.checksums or (0,) * len(copy.spec.sizes))
     for block, checksum in zip(blocks, checksums, strict=True):
         known[block] = checksum
@@ -156,9 +151,9 @@ def note_stored(copy: Copy, blocks: tuple[int, ...], checksums: tuple[int, ...])
 
 
 def write_stored(turn: Turn, work: Work) -> None:
-    """The store of a `Write` is done.
+    """Respond to a `Write` whose blocks were stored, or start sealing if it had a manifest.
 
-    If the write has ended meanwhile the blocks went nowhere, and the writer is told so.
+    If the copy was freed or its write aborted meanwhile, the writer gets a refusal.
     """
     copy = turn.state.copies[work.copy]
     if copy.condition is Condition.FREEING:
@@ -180,7 +175,10 @@ def write_stored(turn: Turn, work: Work) -> None:
 
 
 def write_failed(turn: Turn, work: Work, event: WorkFailed) -> None:
-    """The blocks may be half there: they don't count as stored until they are written again."""
+    """Refuse a `Write` whose storage operation failed.
+
+    Its blocks may be partly written, so they do not count as stored until they are rewritten.
+    """
     reason = "NoSpace" if event.reason is Reason.NO_SPACE else "TierFailed"
     turn.refuse(work.client, work.token, work.copy, reason, event.detail)
     copy = turn.state.copies[work.copy]
@@ -191,14 +189,14 @@ def write_failed(turn: Turn, work: Work, event: WorkFailed) -> None:
 
 
 def _is_of(ending: Ending | None, request: EndWrite | Write) -> bool:
-    """Whether `request` has asked for this end: its answer is on the way."""
+    """Return whether `request` is a duplicate of the request that started the pending seal."""
     return ending is not None and (ending.client, ending.token) == (request.client, request.token)
 
 
 def end_write(turn: Turn, request: EndWrite | Write) -> None:
-    """Verify the bytes against the writer's manifest.
+    """Start sealing a copy: verify its stored data against the writer's manifest.
 
-    If the copy is verified already, answer and report the same again.
+    If the copy is already verified, repeat the response and the `Sealed` report.
     """
     copy = turn.state.copies.get(request.copy)
     if copy is not None and copy.condition is Condition.VERIFIED and not copy.store:
@@ -218,8 +216,8 @@ def end_write(turn: Turn, request: EndWrite | Write) -> None:
     if reason or copy is None:
         turn.deny(request, reason, check=check)
     elif holder is not None:
-        # under a write guard the bytes may still change: what is verified now might not be what is
-        # read later
+        # Data can still change under a write guard, so later reads might differ from what is
+        # verified now.
         turn.deny(
             request,
             "Incomplete",
@@ -235,9 +233,9 @@ def end_write(turn: Turn, request: EndWrite | Write) -> None:
 
 
 def _why_not_whole(copy: Copy, manifest: bytes) -> str:
-    """The refusal that the stored blocks alone justify, or "".
+    """Return the reason to refuse sealing, judging by the recorded blocks, or "" if there is none.
 
-    A mapped copy's blocks are known by reading them only.
+    A copy that was written through a write guard can be checked only by reading it.
     """
     count = len(copy.spec.sizes)
     if copy.mapped:
@@ -250,14 +248,14 @@ def _why_not_whole(copy: Copy, manifest: bytes) -> str:
 
 
 def go_on_ending(turn: Turn, copy: Copy) -> None:
-    """A pending `EndWrite` goes on when no store runs any more."""
+    """Continue a pending seal once no blocks of the copy are being stored."""
     ending = copy.ending
     if ending is None or stores_running(turn.state, copy.id):
         return
     reason = _why_not_whole(copy, ending.manifest)
     if reason:
         turn.put(evolve(copy, ending=None))
-        # Its blocks are there; others are late or lost.
+        # This `Write` succeeded, but other blocks are delayed or lost.
         if ending.blocks and reason == "Incomplete":
             turn.reply(
                 ending.client,
@@ -271,17 +269,17 @@ def go_on_ending(turn: Turn, copy: Copy) -> None:
 
 
 def verify(turn: Turn, copy: Copy, manifest: bytes) -> None:
-    """Have all bytes of the filling place read back."""
+    """Start rereading a copy's FILLING instance to verify it against `manifest`."""
     instance = copy.places[0].instance
     job = turn.begin(Kind.VERIFY, copy.id, instance.tier, ((copy.id, instance.tier),))
     turn.transfer(VerifyInstance(job, instance, copy.spec, manifest))
 
 
 def become_verified(turn: Turn, copy: Copy, manifest: bytes) -> None:
-    """All bytes were verified against `manifest`: the copy is readable from now on (COPY-1)."""
+    """Make a copy readable, after all its data was verified against `manifest` (COPY-1)."""
     known = () if copy.mapped else copy.checksums
     if known and manifest_hash(copy.spec.checksum, copy.spec.sizes, known) != manifest:
-        # A peer told other checksums than those of its bytes; the verified bytes will tell.
+        # The source peer sent wrong checksums for correct data. The first read recomputes them.
         known = ()
     copy = evolve(
         copy, condition=Condition.VERIFIED, manifest=manifest, checksums=known, ending=None
@@ -292,7 +290,7 @@ def become_verified(turn: Turn, copy: Copy, manifest: bytes) -> None:
 
 
 def write_verified(turn: Turn, work: Work, event: InstanceVerified) -> None:
-    """The verification of an `EndWrite` has seen every block."""
+    """Seal a copy if its verified data matches the writer's manifest, and respond to the writer."""
     copy = turn.state.copies[work.copy]
     ending = copy.ending
     if ending is not None and event.manifest == ending.manifest:
@@ -309,7 +307,7 @@ def write_verified(turn: Turn, work: Work, event: InstanceVerified) -> None:
 
 
 def write_not_verified(turn: Turn, work: Work, event: WorkFailed) -> None:
-    """Still RESERVED: the writer may write again and end again."""
+    """Refuse a seal whose verification failed. The copy stays RESERVED, so the writer may retry."""
     copy = turn.state.copies[work.copy]
     ending = copy.ending
     if ending is not None:
@@ -320,14 +318,14 @@ def write_not_verified(turn: Turn, work: Work, event: WorkFailed) -> None:
 
 
 def abort_write(turn: Turn, request: AbortWrite) -> None:
-    """No more writes.
+    """Abort a write and report it as failed. Repeating the request is harmless.
 
-    The copy keeps its slots until the directory frees it; saying it again says the same.
+    The copy keeps its slots until the directory frees it.
     """
     copy = turn.state.copies.get(request.copy)
     reason, check = why_unwritable(copy, request.client)
     if copy is not None and not copy.store and reason in ("Overloaded", "StaleCopy"):
-        # A pending end, or a write that has failed already, is no reason not to give up.
+        # A write can be aborted even if it is being sealed, is queued or has already failed.
         reason = ""
     if reason or copy is None:
         turn.deny(request, reason, check=check)
@@ -342,11 +340,8 @@ def abort_write(turn: Turn, request: AbortWrite) -> None:
     turn.reply(request.client, WriteAborted(turn.config.name, request.token, copy.id), copy.id)
 
 
-# ---- reading
-
-
 def read(turn: Turn, request: Read) -> None:
-    """Load blocks from the fastest place; the running load is the guard."""
+    """Load blocks from the copy's fastest instance. The storage operation acts as the guard."""
     copy = turn.state.copies.get(request.copy)
     reason, check = why_unreadable(copy)
     if reason or copy is None:
@@ -369,14 +364,14 @@ def read(turn: Turn, request: Read) -> None:
 def load(
     turn: Turn, copy: Copy, client: Peer, token: str, blocks: tuple[int, ...], patient: bool = False
 ) -> None:
-    """Begin the load of a readable copy.
+    """Start loading blocks of a readable copy.
 
-    While its checksums are not known all blocks are read, because only together can they be
-    compared with the manifest; after that, one by one.
+    Until the copy's block checksums are known, all blocks are read, because the manifest hash
+    covers them only together. Afterwards, blocks can be read and verified individually.
     """
     place = readable_place(copy, turn.config)
     if place is None:
-        raise InvariantViolation("COPY-2", f"{copy.id} is verified and has no verified place")
+        raise InvariantViolation("COPY-2", f"{copy.id} is verified but has no verified instance")
     loaded = blocks if copy.checksums else tuple(range(len(copy.spec.sizes)))
     tier = place.instance.tier
     job = turn.begin(
@@ -394,9 +389,9 @@ def load(
 
 
 def blocks_loaded(turn: Turn, work: Work, event: BlocksLoaded) -> None:
-    """Compare, then answer.
+    """Verify the checksums of loaded blocks, and respond to the reader.
 
-    If the checksums are not the sealed ones, read another place; refuse if there is none.
+    On a mismatch, read another instance of the copy, or refuse if there is none.
     """
     copy = turn.state.copies[work.copy]
     known = copy.checksums
@@ -441,7 +436,7 @@ def blocks_loaded(turn: Turn, work: Work, event: BlocksLoaded) -> None:
 
 
 def have_read(turn: Turn, request: HaveRead) -> None:
-    """Somebody on this machine has read without asking: count it as if he had."""
+    """Count a local client's shared-memory reads as if they had been `Read` requests."""
     turn.quiet = True
     for copy, count in request.reads:
         if copy in turn.state.copies:
@@ -453,9 +448,9 @@ def have_read(turn: Turn, request: HaveRead) -> None:
 
 
 def _note_read(turn: Turn, copy: CopyId, count: int) -> None:
-    """For the next heartbeat: the directory sees no reads.
+    """Count reads for the next heartbeat, because the directory does not see them itself.
 
-    One of several requests counts once, by the first block.
+    A read that is split into several requests counts once, for the request with block 0.
     """
     reads = turn.state.reads
     reads[copy] = reads.pop(copy, 0) + count
@@ -465,9 +460,9 @@ def _note_read(turn: Turn, copy: CopyId, count: int) -> None:
 
 
 def load_failed(turn: Turn, work: Work, event: WorkFailed) -> None:
-    """A read error alone costs nothing.
+    """Handle a failed read, discarding the instance if its data is LOST or CORRUPT.
 
-    Bytes that are LOST or CORRUPT cost the place that they are in, and so do errors that last.
+    An isolated I/O error only refuses the request. Errors that persist count as LOST.
     """
     reason = (
         Reason.LOST if event.reason is Reason.FAILED and _is_past_hope(turn, work) else event.reason
@@ -483,10 +478,11 @@ def load_failed(turn: Turn, work: Work, event: WorkFailed) -> None:
 
 
 def _is_past_hope(turn: Turn, work: Work) -> bool:
-    """Whether somebody waits for this read, and all have failed there for long.
+    """Record a failed client read, and return whether the outage exceeds `unreadable_limit_ms`.
 
-    The groups of a disk that is gone could not be put again; one that comes back in time still has
-    all of them, and later those that nobody has asked for.
+    Without the limit, the groups on a dead disk could never be put again. A disk that recovers
+    within the limit keeps all its groups, and one that recovers later keeps those that no client
+    requested. Failed scrub reads do not count.
     """
     if not work.client:
         return False
@@ -498,9 +494,9 @@ def _is_past_hope(turn: Turn, work: Work) -> bool:
 
 
 def read_back(turn: Turn) -> None:
-    """On Tick: read one copy whose bytes are to be compared, unless another is being read.
+    """On each `Tick`, read the next copy in the scrub queue, unless a scrub read is running.
 
-    So what has rotted is found before somebody needs it.
+    Scrubbing finds corruption before a client needs the data.
     """
     state, config = turn.state, turn.config
     if config.scrub_ms and state.scrub_at <= turn.now:

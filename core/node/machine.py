@@ -1,5 +1,6 @@
-"""The node state machine: manages the data in a node's tiers, driven by
-`Node.step(event, now) -> Ready`.
+"""The node state machine, which manages the data in a node's tiers.
+
+It is driven by `Node.step(event, now) -> Ready`, and guarantees the following:
 
 1. Memory in use is never reused: a slot is free only after all access has ended and its release has
    completed (USE-1).
@@ -44,7 +45,7 @@ Handler = Callable[[Turn, Any], None]
 
 
 class Node:
-    """One run of a node process. `boot` identifies the run and is never reused (rule 9).
+    """The state machine of one node process. `boot` identifies the process and is never reused.
 
     Deliver `InstanceFound` events before the first `Tick`, which starts registration.
     """
@@ -79,8 +80,9 @@ class Node:
         return turn.ready(alarm_of(self.state))
 
     def end(self, now: int) -> Ready:
-        """Return the final messages of a graceful shutdown, which free the node's name and mark its
-        copies absent.
+        """Return the final messages of a graceful shutdown.
+
+        They make the directory free the node's name and mark its copies absent.
         """
         turn = Turn(self.state, self.config, self.boot, now)
         registration.say_goodbye(turn)
@@ -88,7 +90,7 @@ class Node:
 
 
 def alarm_of(state: NodeState) -> int | None:
-    """The next instant at which time alone changes something; None once fenced."""
+    """Return the time of the node's earliest timer, or None if it has none or is fenced."""
     if state.fenced:
         return None
     instants = (
@@ -112,11 +114,8 @@ def alarm_of(state: NodeState) -> int | None:
     return min(instants) if instants else None
 
 
-# ---- time and the start
-
-
 def tick(turn: Turn, _event: events.Tick) -> None:
-    """Nothing due: nothing happens."""
+    """Run the timers that are due. If none is, the tick has no effect."""
     freeing.retry_releases(turn)
     copy_jobs.drive_jobs(turn)
     if not turn.state.fenced:
@@ -125,10 +124,10 @@ def tick(turn: Turn, _event: events.Tick) -> None:
 
 
 def instance_found(turn: Turn, event: events.InstanceFound) -> None:
-    """A copy that survived in a file tier.
+    """Recover a copy that the startup scan found in a file tier.
 
-    One that does not fit (the tier was made smaller) or is there twice is released: bytes that
-    nobody counts would be a leak (CAP-1).
+    A duplicate, or an instance that no longer fits because the tier was shrunk, is released.
+    Otherwise its space would be unaccounted for (CAP-1).
     """
     state = turn.state
     before = state.copies.get(event.copy)
@@ -168,10 +167,10 @@ def instance_found(turn: Turn, event: events.InstanceFound) -> None:
 
 
 def instance_unread(turn: Turn, event: events.InstanceUnread) -> None:
-    """Nobody can say yet what this copy is.
+    """Record a copy that the startup scan could not read.
 
-    It is told as RESERVED, which says nothing: so the directory waits for it as it does for an
-    absent one, and frees it when it no longer wants it.
+    It is reported as RESERVED, which proves neither presence nor absence. The directory therefore
+    waits for it as for an absent copy, and frees it when it is no longer needed.
     """
     if turn.state.started or event.copy in turn.state.copies:
         turn.drop()
@@ -179,8 +178,6 @@ def instance_unread(turn: Turn, event: events.InstanceUnread) -> None:
         place = Place(Instance(event.copy, event.tier), (), Stage.FILLING)
         turn.put(Copy(event.copy, NO_SPEC, Condition.RESERVED, (place,)))
 
-
-# ---- orders
 
 ORDERS: Final[dict[type, Callable[[Turn, orders.Order, Any], None]]] = {
     orders.Reserve: admission.take,
@@ -194,18 +191,15 @@ ORDERS: Final[dict[type, Callable[[Turn, orders.Order, Any], None]]] = {
 
 
 def order(turn: Turn, event: orders.Order) -> None:
-    """An order that does not pass the gate (`links.passes`) is dropped."""
+    """Execute a directory's order, unless fencing rejects it (`registration.try_accept_order`)."""
     if registration.passes(turn, event):
         ORDERS[type(event.body)](turn, event, event.body)
     else:
         turn.drop()
 
 
-# ---- requests
-
-
 def unless_fenced(handler: Handler) -> Handler:
-    """A node that was replaced refuses everything."""
+    """Wrap a request handler so that a fenced (replaced) node refuses every request."""
 
     def handle(turn: Turn, request: Any) -> None:
         if turn.state.fenced:
@@ -214,9 +208,6 @@ def unless_fenced(handler: Handler) -> Handler:
             handler(turn, request)
 
     return handle
-
-
-# ---- completions
 
 
 def _stored(turn: Turn, work: Work, _event: events.BlocksStored) -> None:
@@ -262,7 +253,7 @@ def _clone_failed(turn: Turn, work: Work, event: events.WorkFailed) -> None:
 
 
 def _list_failed(_turn: Turn, _work: Work, _event: events.WorkFailed) -> None:
-    """Nothing to do: the directory orders scans until it has the result of one."""
+    """Ignore a failed listing, because the directory repeats its `Scan` until it gets a result."""
 
 
 DONE: Final[dict[type, tuple[Kind, Callable[[Turn, Work, Any], None]]]] = {
@@ -275,7 +266,7 @@ DONE: Final[dict[type, tuple[Kind, Callable[[Turn, Work, Any], None]]]] = {
 }
 
 READS: Final = frozenset({Kind.LOAD, Kind.VERIFY, Kind.CLONE})
-"""Done, they have read in their tier: what is written is read back."""
+"""Operations whose success proves that their tier is readable. A clone rereads what it wrote."""
 
 FAILED: Final[dict[Kind, Callable[[Turn, Work, events.WorkFailed], None]]] = {
     Kind.STORE: _store_failed,
@@ -288,10 +279,10 @@ FAILED: Final[dict[Kind, Callable[[Turn, Work, events.WorkFailed], None]]] = {
 
 
 def done(turn: Turn, event: Any) -> None:
-    """A completion.
+    """Dispatch the successful completion of a storage operation.
 
-    It is dropped if no work with its number and kind runs. Otherwise the work's guards end first,
-    so that its handler sees who else touches the bytes.
+    The event is ignored unless an operation with its job number and kind is running. The
+    operation's guards are released first, so that its handler sees only the remaining guards.
     """
     kind, handler = DONE[type(event)]
     work = turn.state.works.get(event.job)
@@ -307,9 +298,9 @@ def done(turn: Turn, event: Any) -> None:
 
 
 def failed(turn: Turn, event: events.WorkFailed) -> None:
-    """Byte work has ended without success; it touches nothing any more.
+    """Release the guards of a failed storage operation, and dispatch the failure.
 
-    A reason that no work can have counts as FAILED.
+    A reason that is not valid for storage I/O is treated as FAILED.
     """
     work = turn.state.works.get(event.job)
     if work is None or (work.kind is not Kind.LIST and work.copy != event.copy):

@@ -1,9 +1,9 @@
-"""A node and its directories: registration, heartbeats, inventories, and the gate that orders pass
-(rules 7 to 9).
+"""A node's links to its directories: registration, heartbeats, inventories and order fencing.
 
-One link per shard. `(term, incarnation)` is adopted when it is not lower in either; the last number
-taken then starts again at 0, and a full inventory follows, because the directory has to learn what
-is here before it may rely on absence.
+There is one link per shard. The node adopts a `(term, incarnation)` if neither value is lower than
+its current one. Order numbering then restarts, and a full inventory is sent, because the directory
+must learn which copies exist before it may treat one as absent. See Fencing, Reconciliation, and
+Node leases and rejoining in protocol.md.
 """
 
 from __future__ import annotations
@@ -37,15 +37,13 @@ from pinfold.core.reports import Condition, Heartbeat, Inventory, InventoryEntry
 from pinfold.core.requests import CopiesListed, ListCopies, NodeStat, NodeStatus
 
 INVENTORY_PAUSE_MS = 200
-"""Per 1,000 copies: how long an inventory counts as in flight. Until it has been read, each
-heartbeat asks for another.
+"""How long a sent inventory counts as in flight, per 1,000 copies. Requests for another are ignored
+meanwhile, because each heartbeat response asks for one until the directory has processed it.
 """
 
 
 def registered(turn: Turn, event: Registered) -> None:
-    """Our registration counts. An answer to another boot or to an older registration is not for
-    us.
-    """
+    """Accept a registration, unless the response is a duplicate, outdated or for another boot."""
     link = turn.state.links.get(event.shard)
     if link is None or (event.node, event.boot) != (turn.config.name, turn.boot):
         turn.drop()
@@ -66,10 +64,11 @@ def registered(turn: Turn, event: Registered) -> None:
 
 
 def name_taken(turn: Turn, event: NameTaken) -> None:
-    """The name is another boot's.
+    """Handle the response that another process holds this node's name.
 
-    If we had it before, we have been replaced. If not, we ask again until its lease is over, and
-    stop if it is heard after the lease that it had when we first asked: then it lives.
+    If this process held the name before, it has been replaced and is fenced. Otherwise it retries
+    until the holder's lease expires. It is also fenced if the holder proves to be alive, by sending
+    a message after the end of the lease that it had at the first attempt.
     """
     link = turn.state.links.get(event.shard)
     ours = (event.node, event.boot) == (turn.config.name, turn.boot) and not turn.state.fenced
@@ -96,9 +95,10 @@ def name_taken(turn: Turn, event: NameTaken) -> None:
 
 
 def other_cluster(turn: Turn, event: OtherCluster) -> None:
-    """Our folders bear the mark of this cluster.
+    """Register again with the directory's cluster ID, which the I/O layer has checked on disk.
 
-    But who has been in another one has its bytes in memory, and never joins.
+    A process that has already joined another cluster is fenced instead, because it holds that
+    cluster's data in memory.
     """
     link = turn.state.links.get(event.shard)
     ours = (event.node, event.boot) == (turn.config.name, turn.boot) and not turn.state.fenced
@@ -112,9 +112,9 @@ def other_cluster(turn: Turn, event: OtherCluster) -> None:
 
 
 def adopt(turn: Turn, link: Link, term: int, incarnation: int) -> None:
-    """A new term or incarnation: orders count from its beginning, and a full inventory is due.
+    """Switch a link to a new term or incarnation. Do nothing if both are unchanged.
 
-    The same one: nothing.
+    Order numbering restarts, and a full inventory is sent.
     """
     if (term, incarnation) != (link.term, link.incarnation):
         turn.state.links[link.shard] = evolve(link, term=term, incarnation=incarnation, number=0)
@@ -141,9 +141,9 @@ def heartbeat_seen(turn: Turn, event: HeartbeatSeen) -> None:
 
 
 def register_again(turn: Turn, event: RegisterAgain) -> None:
-    """Come back under the same boot.
+    """Register again with the same boot ID.
 
-    Asked twice, it is done once: the interval of `Register` decides about repetition.
+    Duplicate requests are ignored, because the registration timer controls retries.
     """
     link = turn.state.links.get(event.shard)
     if (
@@ -161,11 +161,11 @@ def register_again(turn: Turn, event: RegisterAgain) -> None:
 
 
 def fenced_off(turn: Turn, event: FencedOff) -> None:
-    """Another boot has our name. That is final, whichever shard says so: a node that one shard
-    can't use works for none.
+    """Fence this node, because another process has taken over its name.
 
-    If `boot` is our own, we have a newer incarnation and don't know it yet: `Registered` was lost
-    or is late (rule 9).
+    This is final, whichever shard reports it: a node that one shard cannot use serves none. If the
+    event names this process's own boot, the node has a newer incarnation whose `Registered` is lost
+    or delayed, so it registers again instead.
     """
     link = turn.state.links.get(event.shard)
     if link is None or event.incarnation != link.incarnation or turn.state.fenced:
@@ -177,9 +177,10 @@ def fenced_off(turn: Turn, event: FencedOff) -> None:
 
 
 def passes(turn: Turn, order: Order) -> bool:
-    """FENCE-1: the current incarnation, and a `(term, number)` above the last taken.
+    """Return whether an order passes fencing (FENCE-1), and if so record its number.
 
-    Takes the number if so.
+    The order must name the current incarnation, and its `(term, number)` must exceed the last
+    accepted one.
     """
     link = turn.state.links.get(order.shard)
     if (
@@ -196,11 +197,8 @@ def passes(turn: Turn, order: Order) -> bool:
     return True
 
 
-# ---- what the node says of itself
-
-
 def drive_links(turn: Turn) -> None:
-    """On Tick: register, or beat and tell the inventory, where it is due."""
+    """On each `Tick`, send the registrations, heartbeats and inventories that are due."""
     turn.state.started = True
     for link in list(turn.state.links.values()):
         if not link.registered:
@@ -239,9 +237,7 @@ def _register(turn: Turn, link: Link) -> None:
 
 
 def say_goodbye(turn: Turn) -> None:
-    """A last heartbeat to each directory that has us: nobody has to wait for the end of our
-    lease.
-    """
+    """Send each directory a final heartbeat, so that it need not wait for the lease to expire."""
     for link in list(turn.state.links.values()):
         if link.registered and not turn.state.fenced:
             _beat(turn, link, last=True)
@@ -282,8 +278,10 @@ def _beat(turn: Turn, link: Link, *, last: bool = False) -> None:
 
 
 def speak(turn: Turn) -> None:
-    """At the end of a step, per shard: a heartbeat if quarantine or `short` has changed, then
-    facts, then the inventory. So the inventory is never older than the facts beside it.
+    """Send each shard its pending reports at the end of a step.
+
+    The order is a heartbeat (if quarantine or a capacity shortfall has changed), the facts, and
+    then the inventory. An inventory is therefore never older than the facts sent with it.
     """
     if not (turn.inventories or turn.heartbeat or turn.has_facts):
         return
@@ -292,7 +290,7 @@ def speak(turn: Turn) -> None:
         if due:
             for copy in turn.state.copies.values():
                 if copy.id.shard == link.shard and copy.failed:
-                    tell_again(turn, copy)  # an inventory can't say "failed"
+                    tell_again(turn, copy)  # an inventory entry cannot express failure
         if turn.heartbeat and link.registered:
             _beat(turn, link)
         turn.facts(link)
@@ -301,9 +299,9 @@ def speak(turn: Turn) -> None:
 
 
 def _tell_inventory(turn: Turn, link: Link) -> None:
-    """All local copies of one shard, in parts.
+    """Send the inventory of one shard's local copies, split into parts.
 
-    Objects in stores are not in it: they are no copies at this node.
+    Shared-store objects are not included, because they are not stored on this node.
     """
     config = turn.config
     entries = inventory_of(turn.state, config, link.shard)
@@ -324,7 +322,7 @@ def _tell_inventory(turn: Turn, link: Link) -> None:
 
 
 def take_identify(turn: Turn, order: Order, body: Identify) -> None:
-    """Say it with an inventory that was made after this order."""
+    """Respond to `Identify` with a fresh inventory that includes the requested specs."""
     turn.unknown = frozenset(body.copies)
     if body.page:
         state, config = turn.state, turn.config
@@ -346,8 +344,9 @@ def take_identify(turn: Turn, order: Order, body: Identify) -> None:
 
 
 def _described(turn: Turn, entries: list[InventoryEntry]) -> tuple[InventoryEntry, ...]:
-    """With the Spec of each verified copy that the directory does not know, as far as one message
-    has room: it asks again.
+    """Add the `Spec` to the entries of verified copies that the directory has asked about.
+
+    Specs that exceed the message size limit are omitted, and the directory asks for them again.
     """
     if not turn.unknown:
         return tuple(entries)
@@ -366,9 +365,9 @@ def _described(turn: Turn, entries: list[InventoryEntry]) -> tuple[InventoryEntr
 def inventory_of(
     state: NodeState, config: NodeConfig, shard: int, after: CopyId = NO_COPY
 ) -> list[InventoryEntry]:
-    """What the node has of one shard, in id order.
+    """Return the node's copies of one shard after the ID `after`, in ID order.
 
-    Objects in stores are not in it: they are no copies at this node.
+    Shared-store objects are not included, because they are not stored on this node.
     """
     copies = [
         copy
@@ -380,10 +379,10 @@ def inventory_of(
 
 
 def list_copies(turn: Turn, request: ListCopies) -> None:
-    """A page of the inventory of the shard of `after` (`NO_COPY`: shard 0), for audits.
+    """Respond with one page of the inventory, for audits.
 
-    A page has at most `inventory_part` entries, whatever was asked for; `more` says whether that
-    was all.
+    `request.after` selects the shard, and `NO_COPY` means shard 0. A page has at most
+    `inventory_part` entries regardless of the requested limit, and `more` is true if others follow.
     """
     if request.limit < 1:
         turn.deny(
@@ -399,7 +398,7 @@ def list_copies(turn: Turn, request: ListCopies) -> None:
 
 
 def node_stat(turn: Turn, request: NodeStat) -> None:
-    """What people ask. Incarnation, term and number are those of the first shard."""
+    """Respond with the node's status. Incarnation, term and order number are those of shard 0."""
     state, link = turn.state, turn.state.links[0]
     jobs = tuple(
         f"{'fetch' if job.token else 'clone'} {job.copy} from {job.source_copy}"
@@ -422,7 +421,7 @@ def node_stat(turn: Turn, request: NodeStat) -> None:
 
 def _entry(config: NodeConfig, copy: Copy) -> InventoryEntry:
     place = readable_place(copy, config) or (copy.places[0] if copy.places else None)
-    # What lies nowhere is no file that can't be read now.
+    # A copy without an instance is listed as HBM, so that it is not taken for an unreadable file.
     tier = Tier.HBM if place is None else place.instance.tier
     slots = sum([count_of(place.slots) for place in copy.places])
     return InventoryEntry(copy.id, copy.condition, copy.manifest, tier, slots)

@@ -1,12 +1,12 @@
-"""What a node knows: its limits, and the records of its copies, guards, byte work, jobs and links.
+"""A node's configuration and state: its copies, guards, storage I/O, copy jobs and links.
 
-Records are treated as frozen: a change builds a new record and swaps it into the state's dicts, so
-`NodeState.copy` copies dicts only. Times are absolute, in milliseconds of the caller's clock. There
-is no other state anywhere in the machine.
+Records are treated as frozen: a change builds a new record and replaces it in the state's dicts, so
+`NodeState.copy` copies only the dicts. Times are absolute, in milliseconds of the caller's clock.
+The state machine has no other state.
 
-    Copy --places--> Place --instance--> (tier, slots)      where the bytes are
-    Guard, Work  --touch--> Place                           who touches them
-    CopyJob --copy--> Copy                                  an order that takes more than one step
+    Copy --places--> Place --instance--> (tier, slots)      where the data is stored
+    Guard, StorageOp --guards--> Place                      current accesses to the data
+    CopyJob --copy--> Copy                                  an order that takes several steps
 """
 
 from __future__ import annotations
@@ -26,17 +26,18 @@ from pinfold.core.reports import Condition, Lasting, TierFill
 from pinfold.core.requests import Write
 
 SPEC_CHARS_MAX: Final = 2**20
-"""How much of one part of an inventory, or of a store's list, may be Specs: a message has an
-end.
+"""Maximum characters of `Spec` data in one part of an inventory or store listing, to bound the
+message size.
 """
 
 
 @define(frozen=True)
 class TierRoom:
-    """One local tier. Above `high_percent` of its slots the coldest copies go down a tier, until
-    `low_percent`.
+    """The capacity and watermarks of one local tier.
 
-    `slab`: instances are named by slot; otherwise by copy id (files), and slots are only counted.
+    Above `high_percent` of its slots, the coldest copies are demoted until usage falls to
+    `low_percent`. With `slab`, instances are addressed by slot. Otherwise they are files named by
+    copy ID, and slots are only counted.
     """
 
     tier: Tier
@@ -58,12 +59,12 @@ class NodeConfig:
     name: NodeName
     address: Peer
     directories: tuple[Peer, ...]
-    """One per shard, in shard order."""
+    """The address of each shard's directory, in shard order."""
     tiers: tuple[TierRoom, ...]
     """Local tiers, fastest first."""
     stores: tuple[NodeName, ...] = ()
     group_slots: int = 8
-    """The largest group, in slots."""
+    """Maximum size of a group, in slots."""
     tenant: str = ""
     """The only tenant whose groups enter DRAM, so that its clients may read shared memory. Empty:
     all tenants.
@@ -153,45 +154,44 @@ class NodeConfig:
     local_moves_bytes: int = 64 << 20
     """No further move between local tiers starts while this many bytes are moving."""
     block_bytes: int = 0
-    """Deprecated, and without effect: a node takes blocks of any size."""
+    """Deprecated and ignored: a node accepts blocks of any size."""
 
     @property
     def capacity(self) -> int:
-        """Slots that the directory may reserve here: the sum over the tiers, less the node's
-        reserve (rule 11).
+        """The slots that the directory may reserve: the sum of all tiers, less the node's reserve.
 
-        A group lives in one tier, so free space that is split between tiers may be unusable. The
-        reserve is min(G, tier size) for each tier but the largest, with G = `group_slots`. If the
-        directory has counted a group of g <= G slots and no local move runs, at least g + reserve
-        slots are free. If the group fits no smaller tier, those have at most the reserve free, so
-        the largest has g. Moves need no reserve, because an order waits for them (`admission.py`).
-        Only slots that the directory no longer counts (deferred by guards, or quarantined) can take
-        this space.
+        A group is stored in one tier, so free space that is split between tiers may be unusable.
+        The reserve is min(G, tier size) for each tier but the largest, with G = `group_slots`. If
+        the directory has counted a group of g <= G slots and no local move runs, at least g +
+        reserve slots are free. If the group fits no smaller tier, those have at most the reserve
+        free, so the largest has g. Moves need no reserve, because an order waits for them
+        (`admission.py`). Only slots that the directory no longer counts (deferred by guards, or
+        quarantined) can take this space.
         """
         sizes = sorted(room.slots for room in self.tiers)
         return sum(sizes) - sum(min(self.group_slots, size) for size in sizes[:-1])
 
 
 class Stage(IntEnum):
-    """Where an instance is in its life. It is given to new guards in VERIFIED only."""
+    """The lifecycle stage of an instance. Only a VERIFIED instance accepts new read guards."""
 
     FILLING = 0
     VERIFIED = 1
     SPARE = 2
-    """Whole, in a file, and not read, because a faster place is. It has no slots; it goes when its
-    room is wanted (rule 12).
+    """A complete file that is not read, because the copy is also in a faster tier. It owns no
+    slots, and is released when its space is needed.
     """
     RETIRING = 3
-    """No new guards; released when the last one ends."""
+    """The instance refuses new guards, and is released when the last one ends."""
     RELEASING = 4
-    """`ReleaseInstance` was asked for; slots count until it is done."""
+    """`ReleaseInstance` has been issued. The slots count as used until it completes."""
 
 
 @define
 class Place:
-    """One instance of a copy.
+    """One instance of a copy, with its allocated slots and lifecycle stage.
 
-    `slots` are counted in the allocator, also where the instance itself is a file.
+    `slots` are counted in the allocator even if the instance is a file.
     """
 
     instance: Instance
@@ -201,9 +201,9 @@ class Place:
 
 @define
 class Ending:
-    """The end of a write that waits for running stores or for its verification.
+    """A request to finish a write, waiting for blocks to be stored or for verification.
 
-    `blocks`: those of the `Write` that it came with.
+    `blocks` are those of the `Write` that carried the manifest, or () for an `EndWrite`.
     """
 
     client: Peer
@@ -214,49 +214,50 @@ class Ending:
 
 @define
 class Copy:
-    """One holding.
+    """A node's record of one copy of a group.
 
-    `store` names the remote store of a spill's target or of an object being freed, "" for local
-    copies.
+    `store` names the shared store of a spill's target or of an object being freed, and is "" for
+    local copies.
     """
 
     id: CopyId
     spec: Spec
     condition: Condition
     places: tuple[Place, ...]
-    """At most one per tier. COPY-2: at least one VERIFIED while the copy is."""
+    """The copy's instances, at most one per tier. A verified copy has a VERIFIED one (COPY-2)."""
     manifest: bytes = b""
-    """COPY-1: what all bytes were verified against; b"" before."""
+    """The hash that all data was verified against (COPY-1), or b"" before verification."""
     writer: Peer = Peer("")
     store: NodeName = NodeName("")
     stored: int = 0
-    """Blocks that have been stored, as bits."""
+    """A bit mask of the blocks that have been stored."""
     checksums: tuple[int, ...] = ()
-    """One per block once known; () while nothing is known. BYTES-1: they hash to `manifest` when
-    the copy is verified.
+    """One checksum per block, or () while none is known. For a verified copy, they hash to
+    `manifest` (BYTES-1).
     """
     mapped: bool = False
-    """A write guard was given: blocks may be there that never came as a `Write`; verification alone
-    tells.
+    """True if a write guard was granted. Blocks may then have been written without a `Write`
+    request, so only verification can show that the copy is complete.
     """
     ending: Ending | None = None
     failed: Reason = Reason.NONE
-    """Why its job or write ended; a failed copy is never tried again and stays until Free (why
-    19).
+    """Why the copy job or write failed, or NONE. A failed copy is never retried, and stays until
+    `Free` (see "Delayed failure" in why.md).
     """
     uncertain: bool = False
-    """A late writer can't be ruled out: slots go to quarantine."""
+    """True if a delayed write may still reach the slots, so they are quarantined on release."""
     wanted: bool = False
-    """A Free was ordered: `Freed` is owed."""
+    """True if the directory ordered the copy freed, and so expects a `Freed` report."""
     freed_in: int = 0
-    """The term of the last `FreeObject`."""
+    """The term of the last `FreeObject` order for this copy, or 0 if there was none."""
 
 
 @define
 class Guard:
-    """Somebody outside who touches bytes.
+    """A guard held by an external process or peer that accesses an instance directly.
 
-    Ends by `Let`, by the kernel's word or by withdrawal; never by time (rule 6).
+    It ends on `Let`, on the exit of the owner's process or on withdrawal of its registration, and
+    never by timeout.
     """
 
     guard: int
@@ -271,7 +272,7 @@ class Guard:
 
 
 class Kind(IntEnum):
-    """Byte work, one per effect class."""
+    """The kind of a storage operation, one per effect class."""
 
     STORE = 0
     VERIFY = 1
@@ -283,9 +284,9 @@ class Kind(IntEnum):
 
 @define
 class Work:
-    """Byte work that runs.
+    """A storage operation in flight.
 
-    It is itself a guard on each place that it `touches`, until its completion arrives.
+    It guards each instance in `guarded` until its completion arrives.
     """
 
     job: int
@@ -297,22 +298,22 @@ class Work:
     client: Peer = Peer("")
     token: str = ""
     blocks: tuple[int, ...] = ()
-    """STORE: what is written. LOAD: what was asked for."""
+    """The blocks being written (STORE), or the blocks that the reader requested (LOAD)."""
     checksums: tuple[int, ...] = ()
     loaded: tuple[int, ...] = ()
-    """LOAD: what is read, which is all blocks while the checksums are not known."""
+    """For LOAD, the blocks actually read: all of them while the checksums are unknown."""
     store: NodeName = NodeName("")
     order: tuple[int, int, int, int] = (0, 0, 0, 0)
-    """LIST: `(shard, term, incarnation, number)` of the scan order."""
+    """For LIST, the `(shard, term, incarnation, number)` of the `Scan` order."""
     manifest: bytes = b""
-    """STORE: the write ends with these blocks."""
+    """For STORE, the manifest hash if these blocks finish the write, and otherwise b""."""
     patient: bool = False
-    """LOAD: a node fetches, which is no use of the group."""
+    """For LOAD, true if another node is fetching the copy, which does not count as an access."""
 
 
 @define
 class CopyJob:
-    """A fetch from a node, a clone from a store, or a spill to one."""
+    """A transfer of a copy: a fetch from a node or shared store, or a spill to a shared store."""
 
     copy: CopyId
     manifest: bytes
@@ -321,44 +322,44 @@ class CopyJob:
     source_address: Peer = Peer("")
     token: str = ""
     storing: int = 0
-    """Blocks whose store runs, as bits."""
+    """A bit mask of the blocks that are being stored."""
     asked: int = 0
-    """Blocks of the `Read` that is out, as bits."""
+    """A bit mask of the blocks that were requested from the source and have not arrived."""
     asked_bytes: int = 0
     ask_at: int = 0
-    """When to ask again; 0: nothing is awaited from the peer. If nothing is `asked`, the fetch
-    waits for others.
+    """When to request blocks again, or 0 if none are expected from the source. If set while
+    `requested_mask` is 0, the fetch is waiting for other fetches from the same source.
     """
     tries: int = 0
 
 
 @define
 class LocalMove:
-    """A copy that has, or is getting, two places (rule 12)."""
+    """A move of a copy between local tiers, during which it has two instances."""
 
     copy: CopyId
     source: Tier
     target: Tier
     extra: bool = False
-    """Beside the `local_moves_max`: a spare takes over from bad bytes, or the node is to end."""
+    """True if the move does not count toward `local_moves_max`: a spare replaces a bad instance, or
+    the node is flushing for shutdown.
+    """
     slots: int = 0
 
 
 @define
 class Waiting:
-    """An order that waits for local moves to free space, and the writes that have arrived for its
-    copy.
-    """
+    """An order that waits for local moves to free space, with the parked writes for its copy."""
 
     order: Reserve | Fetch
     writes: tuple[Write, ...] = ()
     demand: int = 0
-    """Slots that demotion should free for it in its preferred tier."""
+    """The slots that demotion should free in the order's preferred tier, or 0 if it cannot help."""
 
 
 @define
 class Unreleased:
-    """A release that failed: tried again `at`; 0 while it is being tried."""
+    """A failed release. `at` is the time of the next attempt, or 0 while one is running."""
 
     at: int
     tries: int
@@ -366,9 +367,9 @@ class Unreleased:
 
 @define
 class Link:
-    """What the node knows of one shard's directory.
+    """The node's registration with one shard's directory.
 
-    FENCE-1: `(term, incarnation)` never falls, nor `number` within them.
+    `(term, incarnation)` never decreases, nor does `number` while they are unchanged (FENCE-1).
     """
 
     shard: int
@@ -376,17 +377,19 @@ class Link:
     term: int = 0
     incarnation: int = 0
     number: int = 0
-    """The last order taken."""
+    """The number of the last accepted order, or 0 if there was none in this term and
+    incarnation.
+    """
     registered: bool = False
     register_at: int = 0
     register_tries: int = 0
     over: int = 0
-    """The registration of another boot that ours is to replace, as the directory has told."""
+    """The other process's incarnation that this node asks to replace (from `NameTaken`), or 0."""
     cluster: str = ""
-    """Which cluster the directory has said that it is."""
+    """The cluster ID that the directory reported in `OtherCluster`, or "" until then."""
     over_lives_ms: int = 0
-    """Heard at this directory time or later, that other boot lives; 0: its lease was over when we
-    first asked.
+    """The directory time from which a message proves that the name's current holder is alive. 0 if
+    its lease had already expired at this node's first attempt.
     """
     heartbeat_at: int = 0
     inventory_at: int = 0
@@ -395,60 +398,61 @@ class Link:
 
 @define
 class NodeState:
-    """All of it.
+    """The complete state of a node.
 
-    Dicts keep the order in which things came; nothing that leaves depends on any other order
-    (DET-1).
+    Dicts keep insertion order, and no output depends on any other order (DET-1).
     """
 
     links: dict[int, Link]
     slots: dict[Tier, Slots]
     warmth: dict[Tier, OrderedDict[CopyId, None]]
-    """Per tier, the copies with a VERIFIED place there, coldest first. An order and no counter:
-    nothing grows for ever.
+    """Per tier, the copies with a VERIFIED instance there, least recently used first. Recency is an
+    order rather than a counter, so that no value grows without bound.
     """
     spares: dict[Tier, OrderedDict[CopyId, None]]
-    """Per file tier, the copies with a SPARE place there, in the order in which they go."""
+    """Per file tier, the copies with a SPARE instance there, in the order of their release."""
     copies: dict[CopyId, Copy]
     guards: dict[int, Guard]
     grants: dict[tuple[Peer, str], int]
-    """`(client, token)` of an `Acquire` -> the live guard that it got, so that a repeated one gets
-    no second.
+    """The guard granted to each `Acquire`, by `(client, token)`, so that a retry gets no second
+    guard.
     """
     works: dict[int, Work]
     touched: dict[tuple[CopyId, Tier], int]
-    """How many guards and running works touch a place (USE-1: `invariants.guards_are_recounted`);
-    no entry for none.
+    """Per instance, the number of guards and storage operations that access it; no entry for 0
+    (USE-1: `invariants.check_guard_counts`).
     """
     jobs: dict[CopyId, CopyJob]
     tokens: dict[str, CopyId]
-    """Token of a fetch's `Read` -> its job."""
+    """The copy being fetched, by the token of its `Read` requests."""
     moves: dict[CopyId, LocalMove]
     pressed: dict[Tier, bool]
-    """Tiers that were above their high watermark and are not yet at the low one."""
+    """Per tier, whether it has exceeded its high watermark and not yet reached the low one."""
     unreleased: dict[tuple[CopyId, Tier], Unreleased]
     quarantine: dict[CopyId, tuple[tuple[Tier, Runs], ...]]
     failed_spills: dict[CopyId, Reason]
     short: dict[Tier, int]
-    """Slots for which a tier's medium has shown that it has no room (`core/node/tiering.py`); no
-    entry for none.
+    """Per tier, the configured slots that the device has failed to provide (`tiering.py`); no entry
+    for 0.
     """
     unreadable: dict[CopyId | Tier, int]
-    """Copies and tiers of which no read has succeeded since then, though some were tried."""
+    """Per copy or tier whose reads are failing, the time of the first failure since the last
+    successful read.
+    """
     uncompared: dict[CopyId, bool]
-    """Copies that are read back one by one. False: of before the start, and not if somebody else
-    has read them since.
+    """Copies to verify in the background, one at a time. False marks a copy recovered at startup,
+    which is skipped if a read has verified it since.
     """
     unheard: dict[CopyId, Lasting]
-    """The last fact about each copy that no directory has confirmed: each heartbeat repeats it."""
+    """The latest unacknowledged fact about each copy. Every heartbeat repeats these."""
     reads: dict[CopyId, int]
     """How often clients have read each copy since the last heartbeat, in the order of last use."""
     next_number: int = 1
-    """For byte work, guards and fetch tokens."""
+    """The next ID for a storage operation, guard or fetch token."""
     move_again_at: int = 0
     unwritten: list[CopyId] | None = None
-    """Once the node is asked to end: copies that are in memory alone and may still be written to a
-    file, the hottest last.
+    """The memory-only copies still to be flushed to disk, hottest last. None until shutdown is
+    requested.
     """
     read_back_at: int = 0
     scrub_at: int = 0
@@ -459,12 +463,12 @@ class NodeState:
     promotions: dict[CopyId, tuple[Tier, int]] = Factory(dict[CopyId, tuple[Tier, int]])
     """Queued promotions, oldest first: the target tier and the size in slots."""
     withdrawn: tuple[Tier, ...] = ()
-    """Tiers whose device is lost."""
+    """Tiers whose device has been lost."""
     shared_reads: dict[CopyId, int] = Factory(dict[CopyId, int])
-    """The part of `reads` that used shared memory."""
+    """Per copy, how many of the counted `reads` used shared memory."""
 
     def copy(self) -> NodeState:
-        """An independent state: dicts are copied, records are shared because nobody changes one."""
+        """Return an independent state. Dicts are copied, and the immutable records are shared."""
         return NodeState(
             dict(self.links),
             dict(self.slots),
@@ -502,11 +506,11 @@ class NodeState:
 
 
 NO_SPEC = Spec(GroupId(b""), Key("", "", "", Layout(), "", 0), ())
-"""Of an object that is only being freed: nobody needs to know what it was."""
+"""A placeholder spec, for an object that is only being freed or a file that could not be read."""
 
 
 def new_state(config: NodeConfig) -> NodeState:
-    """A node that has seen nothing yet."""
+    """Return the initial state of a node, with empty tiers and no registration."""
     return NodeState(
         links={shard: Link(shard, peer) for shard, peer in enumerate(config.directories)},
         slots={room.tier: new_slots(room.slots) for room in config.tiers},
@@ -533,7 +537,7 @@ def new_state(config: NodeConfig) -> NodeState:
 
 
 def fills(state: NodeState) -> tuple[TierFill, ...]:
-    """The fill of each local tier, fastest first."""
+    """Return the usage of each local tier, fastest first."""
     short = state.short | {tier: state.slots[tier].capacity for tier in state.withdrawn}
     return tuple(
         TierFill(tier, slots.capacity, slots.used, slots.quarantined, short.get(tier, 0))
@@ -542,7 +546,7 @@ def fills(state: NodeState) -> tuple[TierFill, ...]:
 
 
 def place_of(copy: Copy, tier: Tier) -> Place | None:
-    """The copy's place in `tier`."""
+    """Return the copy's instance in `tier`, or None."""
     for place in copy.places:
         if place.instance.tier == tier:
             return place
@@ -550,7 +554,7 @@ def place_of(copy: Copy, tier: Tier) -> Place | None:
 
 
 def readable_place(copy: Copy, config: NodeConfig) -> Place | None:
-    """The fastest VERIFIED place."""
+    """Return the copy's VERIFIED instance in the fastest tier, or None."""
     for room in config.tiers:
         place = place_of(copy, room.tier)
         if place is not None and place.stage is Stage.VERIFIED:
@@ -559,12 +563,12 @@ def readable_place(copy: Copy, config: NodeConfig) -> Place | None:
 
 
 def spare_of(copy: Copy) -> Place | None:
-    """The copy's spare place, if it has one."""
+    """Return the copy's SPARE instance, or None."""
     return next((place for place in copy.places if place.stage is Stage.SPARE), None)
 
 
 def mask_of(blocks: tuple[int, ...]) -> int:
-    """Block indices as bits."""
+    """Return a bit mask with one bit set for each block index."""
     mask = 0
     for block in blocks:
         mask |= 1 << block

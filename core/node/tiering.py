@@ -1,17 +1,18 @@
-"""Moves between a node's own tiers (rule 12): no directory, no new copy id, no new epoch.
+"""Moves between a node's own tiers, which need no directory, new copy ID or new epoch.
 
-    one VERIFIED place  ->  a second one FILLING beside it  ->  the second VERIFIED, the first
-                        RETIRING  ->  one place
+    source VERIFIED -> target FILLING -> target VERIFIED, source RETIRING -> source released
 
-Both places count until the first is released, so a copy is moving until it has one place again.
-`local_moves_max` and `local_moves_bytes` bound the moves in flight. A failed move costs only work.
-Queued promotions and orders (`admission.py`) count toward a tier's fill, so demotion makes space
+Both instances occupy slots until the source is released, so the move lasts until then.
+`local_moves_max` and `local_moves_bytes` bound the moves in flight. A failed move loses no data.
+Queued promotions and orders (`admission.py`) count toward a tier's usage, so demotion frees space
 for them.
 
-What comes up from a file stays in the file too, for memory is gone with the process: the first
-place becomes SPARE, not RETIRING. It gives its slots back, so nobody counts it, and the oldest
-spares are released as soon as others need that room. On its way down the copy needs no second write
-if its spare is still there. A node that is asked to end makes spares of what is in memory alone.
+A copy promoted from a file keeps that file, because memory does not survive a restart: the source
+becomes SPARE instead of RETIRING. A spare returns its slots, so it does not count as used, and the
+oldest spares are released as soon as their space is needed. Demoting a copy that still has a spare
+needs no write. On shutdown, a node writes spares for the copies that are only in memory.
+
+See Tiering within a node in protocol.md.
 """
 
 from __future__ import annotations
@@ -45,8 +46,8 @@ from pinfold.core.orders import Prefetch
 from pinfold.core.reports import Condition, TierChanged
 
 CANDIDATES_MAX = 64
-"""How many copies, from the coldest, are tried when one has to go down. Guarded ones, and ones that
-fit nowhere, are skipped.
+"""Maximum copies skipped per demotion or flush, because they are guarded or fit no slower tier.
+Demotion starts with the coldest copy.
 """
 
 PROMOTIONS_MAX = 4_096
@@ -54,7 +55,10 @@ PROMOTIONS_MAX = 4_096
 
 
 def make_room(turn: Turn) -> None:
-    """Start the moves that are due. Called at the end of each step that changed something."""
+    """Start the promotions, demotions and flushes that are due, and release displaced spares.
+
+    Called at the end of each step that changed the state.
+    """
     state = turn.state
     for tier in state.spares:
         _make_way(turn, tier)
@@ -68,11 +72,11 @@ def make_room(turn: Turn) -> None:
     _start_promotions(turn)
     demote(turn)
     if not state.moves:
-        state.promotions.clear()  # nothing could be demoted for them
+        state.promotions.clear()  # no demotion can free space for these promotions
 
 
 def _may_move(turn: Turn) -> bool:
-    """Whether one more local move may start."""
+    """Return whether another move between local tiers may start now."""
     state, config = turn.state, turn.config
     if state.fenced or state.unwritten is not None or state.move_again_at > turn.now:
         return False
@@ -93,8 +97,9 @@ def demote(turn: Turn) -> None:
 
 
 def can_hold(turn: Turn, spec: Spec, tier: Tier) -> bool:
-    """Whether demotion may make space in `tier` for this group: alone, it would stay within the low
-    watermark.
+    """Return whether demotion can free enough space in `tier` for this group.
+
+    The group alone must not exceed the tier's low watermark.
     """
     for room in turn.config.tiers[:-1]:
         if room.tier is tier:
@@ -103,9 +108,9 @@ def can_hold(turn: Turn, spec: Spec, tier: Tier) -> bool:
 
 
 def is_draining(state: NodeState, tier: Tier) -> bool:
-    """Whether running I/O is moving a copy out of `tier`.
+    """Return whether running I/O is moving a copy out of `tier`.
 
-    A move held up by a guard or a failed release does not count.
+    A move that is blocked by a guard or a failed release does not count.
     """
     moves = state.moves
     return any(
@@ -114,9 +119,10 @@ def is_draining(state: NodeState, tier: Tier) -> bool:
 
 
 def end_asked(turn: Turn, _event: EndAsked) -> None:
-    """From now on copies go to files only, the hottest first; asked twice, it is done once.
+    """Start flushing memory-only copies to disk, hottest first. Duplicate events are ignored.
 
-    A medium that was short is tried again: a wrong guess costs bytes now.
+    From now on, copies move only to files. Devices that were found full are tried again, because
+    underestimating their space would now lose data.
     """
     if turn.state.unwritten is None:
         hope_for_room(turn)
@@ -126,7 +132,7 @@ def end_asked(turn: Turn, _event: EndAsked) -> None:
 
 
 def withdrawn(turn: Turn, event: TierWithdrawn) -> None:
-    """Report the tier's copies as lost, and stop offering and using its space."""
+    """Report a lost tier's copies as lost, and stop advertising and using its space."""
     state = turn.state
     if event.tier in state.withdrawn or event.tier not in state.slots:
         turn.drop()
@@ -139,10 +145,7 @@ def withdrawn(turn: Turn, event: TierWithdrawn) -> None:
 
 
 def in_memory_alone(state: NodeState) -> list[CopyId]:
-    """The verified copies that end with the process: those without an instance in a file.
-
-    The hottest come last.
-    """
+    """Return the verified copies without a file, which a restart would lose, hottest last."""
     memory = [order for tier, order in state.warmth.items() if tier not in state.spares]
     return [
         copy for order in reversed(memory) for copy in order if spare_of(state.copies[copy]) is None
@@ -150,16 +153,16 @@ def in_memory_alone(state: NodeState) -> list[CopyId]:
 
 
 def is_written_down(state: NodeState) -> bool:
-    """Whether all is done that was to be done before the end."""
+    """Return whether the shutdown flush has no queued copy and no running local move."""
     return not state.unwritten and not any(
         work.kind is Kind.CLONE and is_local(work, work.copy) for work in state.works.values()
     )
 
 
 def _write_down(turn: Turn, unwritten: list[CopyId]) -> None:
-    """Begin to make spares, where there is room beside all that is there.
+    """Start writing spares for the queued memory-only copies that fit in free file space.
 
-    While others are made, or go, there may be more.
+    Copies that do not fit stay queued while clones or releases are running, which may free space.
     """
     state, left = turn.state, list[CopyId]()
     while unwritten and len(state.moves) < turn.config.jobs_max and len(left) < CANDIDATES_MAX:
@@ -183,7 +186,11 @@ def _write_down(turn: Turn, unwritten: list[CopyId]) -> None:
 
 
 def _is_pressed(turn: Turn, room: TierRoom) -> bool:
-    """Above high, or on the way from high to low. Slots that are leaving already don't press."""
+    """Update and return whether a tier must demote copies.
+
+    Pressure starts above the high watermark and ends at the low one. Slots that are already moving
+    out do not count.
+    """
     state = turn.state
     leaving = sum([move.slots for move in state.moves.values() if move.source is room.tier])
     staying = (state.slots[room.tier].used - leaving + _demand(turn, room.tier)) * 100
@@ -198,7 +205,10 @@ def _is_pressed(turn: Turn, room: TierRoom) -> bool:
 
 
 def _demand(turn: Turn, tier: Tier) -> int:
-    """Slots that the next batch of queued orders, or else of promotions, needs in `tier`."""
+    """Return the slots in `tier` needed by the next batch of queued orders or promotions.
+
+    Promotions count only if no order is queued.
+    """
     state, batch = turn.state, turn.config.local_moves_max
     if state.waiting:
         return sum(
@@ -214,7 +224,7 @@ def _demand(turn: Turn, tier: Tier) -> int:
 
 
 def _headers(turn: Turn, tier: Tier, more: int) -> int:
-    """Slots for the headers of the readable copies in `tier`, and of `more` others."""
+    """Return the header slots for the readable copies in `tier` plus `additional` copies."""
     each = next(room.header_slots for room in turn.config.tiers if room.tier is tier)
     return each * (len(turn.state.warmth[tier]) + more)
 
@@ -242,9 +252,7 @@ def _demote_one(turn: Turn, room: TierRoom, slower: tuple[TierRoom, ...]) -> boo
 
 
 def _make_way(turn: Turn, tier: Tier) -> None:
-    """Release the oldest spares of `tier` whose room others have taken, or the medium does not
-    have.
-    """
+    """Release the oldest spares of `tier` until the rest fit in its usable free space."""
     state = turn.state
     spares, short = state.spares.get(tier), state.short.get(tier, 0)
     while (
@@ -276,8 +284,9 @@ def promote(turn: Turn, copy: Copy) -> None:
 
 
 def prefetch(turn: Turn, hint: Prefetch) -> None:
-    """Promote the first copies, up to half of the memory, so that a long chain does not displace
-    its own start.
+    """Promote the leading copies of a prefetch hint, up to half of the faster tiers' capacity.
+
+    The limit keeps a long chain from displacing its own first groups.
     """
     state = turn.state
     budget = sum([room.slots for room in turn.config.tiers[:-1]])
@@ -320,10 +329,10 @@ def _start(turn: Turn, copy: Copy, source: Place, tier: Tier, *, extra: bool = F
 
 
 def moved(turn: Turn, work: Work, event: InstanceCloned) -> None:
-    """The second place is made.
+    """Switch a copy to its new instance after a clone between local tiers.
 
-    It takes over, unless its bytes are wrong, the copy is being freed, or a guard with `stay` keeps
-    the copy in its tier.
+    The switch is skipped if the new data is wrong, the copy is being freed, or a guard with `stay`
+    keeps the copy in its tier.
     """
     move = turn.state.moves[work.copy]
     copy = turn.state.copies[work.copy]
@@ -352,7 +361,7 @@ def moved(turn: Turn, work: Work, event: InstanceCloned) -> None:
 
 
 def _set_aside(turn: Turn, copy: Copy, place: Place) -> None:
-    """This place is a spare from now on, which ends the move: nobody has slots twice."""
+    """Turn an instance into a spare. This returns its slots, and so ends the move."""
     tier = place.instance.tier
     turn.state.slots[tier] = give(turn.state.slots[tier], place.slots)
     turn.set_place(copy, evolve(place, slots=(), stage=Stage.SPARE))
@@ -360,9 +369,10 @@ def _set_aside(turn: Turn, copy: Copy, place: Place) -> None:
 
 
 def not_moved(turn: Turn, work: Work, event: WorkFailed) -> None:
-    """The target goes.
+    """Discard the target of a failed move between local tiers.
 
-    LOST and CORRUPT speak of the source: without this, a bad source would fail every move for ever.
+    LOST and CORRUPT refer to the source, which is then discarded too. Otherwise every later move of
+    the copy would fail as well.
     """
     copy = turn.state.copies[work.copy]
     move = turn.state.moves[work.copy]
@@ -380,12 +390,12 @@ def _give_up(turn: Turn, copy: Copy, target: Place) -> None:
 
 
 def is_local(work: Work, copy: CopyId) -> bool:
-    """Whether a clone is a move between tiers: both of its ends are the same copy."""
+    """Return whether a clone is a move between local tiers: both ends belong to the same copy."""
     return len(work.touches) == 2 and all(touched == copy for touched, _ in work.touches)
 
 
 def fell_short(turn: Turn, work: Work) -> None:
-    """Byte work has found no room in its tier's medium."""
+    """Lower a tier's advertised capacity after a write found its device full."""
     state = turn.state
     slots = state.slots.get(work.tier)
     if slots is not None:
@@ -409,15 +419,19 @@ def fell_short(turn: Turn, work: Work) -> None:
 
 
 def hope_for_room(turn: Turn) -> None:
-    """Offer the configured capacity again: only a write can show that a full medium has space
-    now.
+    """Advertise the full configured capacity again.
+
+    Only a write can show that a device that was full has space now.
     """
     for tier in tuple(turn.state.short):
         _set(turn, tier, 0)
 
 
 def had_room(turn: Turn, work: Work) -> None:
-    """A write succeeded, so the medium holds at least what is in use."""
+    """Reduce a tier's capacity shortfall after a successful write.
+
+    The write shows that the device holds at least the slots that are in use.
+    """
     short = turn.state.short.get(work.tier, 0)
     if short:
         slots = turn.state.slots[work.tier]
@@ -425,16 +439,16 @@ def had_room(turn: Turn, work: Work) -> None:
 
 
 def _size(turn: Turn, work: Work) -> int:
-    """The room of the whole place."""
+    """Return the slots of the whole instance that an operation writes, or 0 if it is gone."""
     copy = turn.state.copies.get(work.copy)
     place = place_of(copy, work.tier) if copy is not None else None
     return count_of(place.slots) if place is not None else 0
 
 
 def _set(turn: Turn, tier: Tier, short: int, leave: int = 0) -> None:
-    """Note `short` slots for `tier`.
+    """Record that the device of `tier` lacks `short` of its configured slots.
 
-    The node keeps offering `leave` slots, so that the medium is tried again.
+    The node keeps advertising at least `keep_slots`, so that the device is tried again.
     """
     state, config = turn.state, turn.config
     elsewhere = sum([count for other, count in state.short.items() if other is not tier])
