@@ -1,16 +1,17 @@
-"""The model, checked and bound to the machines: `python specs/bind [--small] [--json]`; `make spec`
-runs it.
+"""Check the TLA+ model, and check that the state machines conform to it.
+
+Run `make spec`, or `python specs/bind [--small] [--json]`. The parts are:
 
     safety      TLC on specs/pinfold_mc.cfg, with symmetry
     liveness    TLC on specs/pinfold_live.cfg and specs/pinfold_live_restart.cfg
-    spoilt      the model with one thing spoilt must be refused, once for each of spoilt.py
-    equality    per slice: state sets (and labelled edges) of TLC and of the machines are equal
-    traces      recorded runs of the embedded cluster are behaviours of the model; a spoilt one is
-                refused at its event
-    walks       random walks of TLC, taken again by the machines
-    coverage    every action of the model was seen in an accepted trace
+    spoilt      TLC must reject each mutant of the model in spoilt.py
+    equality    per slice, TLC and the code must reach the same states (and labeled edges)
+    traces      recorded runs of the embedded cluster must be behaviors of the model, and a
+                corrupted one must be rejected at the corrupted event
+    walks       the code must reproduce TLC's random walks
+    coverage    every action of the model must occur in an accepted trace
 
-Exit codes: 0 all holds; 1 something does not; 3 a tool is missing, said in one sentence.
+Exit codes: 0 if all checks pass, 1 if one fails, 3 if a tool is missing (with a one-line message).
 """
 
 from __future__ import annotations
@@ -36,12 +37,12 @@ PARTS = ("safety", "liveness", "spoilt", "equality", "traces", "walks")
 
 
 def actions_of_the_model() -> list[str]:
-    """The names that a trace can have: the cases of specs/pinfold_trace.tla."""
+    """Return the action names that a trace may contain, from specs/pinfold_trace.tla."""
     return re.findall(r'Name = "(\w+)"', (tlc.SPECS / "pinfold_trace.tla").read_text())
 
 
 class Report:
-    """Lines for people, or one object for programs; and whether all holds."""
+    """The results and failures of a run, printed as text lines or collected for JSON output."""
 
     def __init__(self, as_json: bool) -> None:
         self.as_json = as_json
@@ -60,14 +61,16 @@ class Report:
 
 
 def safety(report: Report, folder: Path, small: bool) -> None:
+    """Check the model's safety properties with TLC."""
     del small
     bounds = "2 nodes, 2 sessions, 2 copies, a move, a session's end; symmetry"
     _model(report, "safety", folder, "pinfold_mc", "pinfold_mc", bounds)
 
 
 def liveness(report: Report, folder: Path, small: bool) -> None:
+    """Check the model's liveness properties with TLC."""
     if not small:
-        bounds = "2 nodes, a move: writing, moving, evicting, freeing end"
+        bounds = "2 nodes, a move: writes, moves, evictions and frees terminate"
         _model(report, "liveness", folder, "pinfold_live", "pinfold_live", bounds)
     _model(
         report,
@@ -75,7 +78,7 @@ def liveness(report: Report, folder: Path, small: bool) -> None:
         folder,
         "pinfold_live",
         "pinfold_live_restart",
-        "1 node, the directory starts again: the same",
+        "1 node, a directory restart: the same properties",
     )
 
 
@@ -98,6 +101,7 @@ def _model(report: Report, part: str, folder: Path, module: str, config: str, bo
 
 
 def spoilt(report: Report, folder: Path, small: bool) -> None:
+    """Check that TLC finds the expected violation in each mutant of the model."""
     for at, one in enumerate(SPOILT[:2] if small else SPOILT):
         found, seconds = refused(one, folder / str(at))
         report.say(
@@ -108,22 +112,23 @@ def spoilt(report: Report, folder: Path, small: bool) -> None:
         )
         if found not in one.finds:
             report.fail(
-                f"the spoilt model '{one.name}' was to be refused by {one.finds}, and was by "
+                f"the model mutant '{one.name}' should violate one of {one.finds}, but TLC found "
                 f"'{found}'"
             )
 
 
 def equality(report: Report, folder: Path, small: bool) -> None:
+    """Check that TLC and the state machines reach the same states in each slice."""
     total = 0
     for one in SLICES.values():
         if small and not one.ci:
             continue
         result = compare(one, folder / one.name)
         total += result.states
-        edges = f", {result.edges:,} labelled edges = {result.tlc_edges:,}" if one.edges else ""
+        edges = f", {result.edges:,} labeled edges = {result.tlc_edges:,}" if one.edges else ""
         report.say(
             "equality",
-            f"{one.name}: {result.states:,} states of the machines = {result.tlc_states:,} of "
+            f"{one.name}: {result.states:,} states of the code = {result.tlc_states:,} of "
             f"TLC{edges}; {result.steps:,} steps, {result.again:,} worlds expanded again; "
             f"{result.machine_seconds:.0f} s + {result.tlc_seconds:.0f} s ({one.about})",
             **attrs.asdict(result),
@@ -134,11 +139,12 @@ def equality(report: Report, folder: Path, small: bool) -> None:
 
 
 def traces(report: Report, folder: Path, small: bool) -> None:
+    """Validate recorded cluster runs against the model, and check that they cover all actions."""
     result = validate(40 if small else 1_000, 60, folder)
     report.say(
         "traces",
         f"{result.accepted:,} of {result.traces:,} runs accepted, {result.events:,} events, "
-        f"{result.seconds:.0f} s; one spoilt at event {result.spoilt_at}, refused at "
+        f"{result.seconds:.0f} s; one corrupted at event {result.spoilt_at}, rejected at "
         f"{result.refused_at}",
         **attrs.asdict(result),
     )
@@ -155,10 +161,11 @@ def traces(report: Report, folder: Path, small: bool) -> None:
 
 
 def walks(report: Report, folder: Path, small: bool) -> None:
+    """Check that the state machines can reproduce TLC's random walks."""
     for one in WALKS[:1] if small else WALKS:
         result = replay(one, folder / one.name, 5 if small else 60, 60, seed=1)
         line = (
-            f"{one.name}: {result.walks} walks, {result.steps:,} steps taken again, "
+            f"{one.name}: {result.walks} walks, {result.steps:,} steps replayed, "
             f"{result.seconds:.0f} s ({one.about})"
         )
         report.say("walks", line, **attrs.asdict(result))
@@ -168,12 +175,12 @@ def walks(report: Report, folder: Path, small: bool) -> None:
 
 def main(arguments: list[str]) -> int:
     parser = argparse.ArgumentParser(
-        prog="specs/bind", description="the TLA+ model, checked and bound to the machines"
+        prog="specs/bind", description="check the TLA+ model and the code's conformance to it"
     )
-    parser.add_argument("--small", action="store_true", help="a slice of it, in about a minute")
-    parser.add_argument("--json", action="store_true", help="one object on standard output")
+    parser.add_argument("--small", action="store_true", help="run a subset, in about a minute")
+    parser.add_argument("--json", action="store_true", help="print the results as one JSON object")
     parser.add_argument(
-        "--only", choices=PARTS, action="append", help="this part (may be repeated)"
+        "--only", choices=PARTS, action="append", help="run only this part (may be repeated)"
     )
     given = parser.parse_args(arguments)
     try:
@@ -201,7 +208,7 @@ def main(arguments: list[str]) -> int:
         print(json.dumps(told, default=list))
     else:
         print(
-            f"{'all holds' if not report.wrong else f'{len(report.wrong)} differences'}, "
+            f"{'all checks passed' if not report.wrong else f'{len(report.wrong)} differences'}, "
             f"{seconds:.0f} s"
         )
     return 1 if report.wrong else 0

@@ -1,9 +1,8 @@
-"""State sets of TLC and of the real machines, equal in both directions; labelled edges too where
-the slice says so.
+"""State-space equality: TLC and the real state machines must reach exactly the same states.
 
-The machines are enumerated breadth first. Two worlds with the same projection are taken for one:
-that this loses nothing is itself tested, by taking all steps of a sample of the worlds that were
-met again in another shape (`again`) and comparing their edges.
+Slices with `edges` compare labeled edges too. The implementation is enumerated breadth first, and
+worlds with the same projection are merged. To test that merging loses nothing, a sample of the
+revisited worlds is expanded again, and their edges are compared with those of the first visit.
 """
 
 from __future__ import annotations
@@ -25,9 +24,9 @@ Edge = tuple[View, str, View]
 
 @define
 class Found:
-    """What the machines can reach.
+    """The states and edges that the real state machines can reach.
 
-    `again`: how many worlds of a known projection were expanded once more.
+    `reexpanded` counts the revisited worlds that were expanded a second time as a cross-check.
     """
 
     states: dict[View, None] = field(factory=dict)
@@ -40,9 +39,7 @@ class Found:
 
 
 def enumerate_machines(one: Slice, states: States, sample_every: int = 50) -> Found:
-    """All reachable projections of the machines' states, and the edges between them if asked
-    for.
-    """
+    """Enumerate the implementation's reachable projected states, and its edges if requested."""
     begun = time.monotonic()
     projection = Projection(one, states)
     steps = Steps(projection)
@@ -81,7 +78,8 @@ def enumerate_machines(one: Slice, states: States, sample_every: int = 50) -> Fo
             one_way = {label for label, _ in out_again - successors[here]}
             other = {label for label, _ in successors[here] - out_again}
             found.differences.append(
-                f"two worlds of one projection part: {sorted(one_way)} against {sorted(other)}"
+                f"worlds with the same projection have different steps: {sorted(one_way)} against "
+                f"{sorted(other)}"
             )
     found.seconds = time.monotonic() - begun
     return found
@@ -89,7 +87,7 @@ def enumerate_machines(one: Slice, states: States, sample_every: int = 50) -> Fo
 
 @define
 class Compared:
-    """The result of one slice."""
+    """The result of comparing one slice. `again` counts the worlds that were expanded twice."""
 
     slice: str
     states: int
@@ -105,7 +103,7 @@ class Compared:
 
 
 def compare(one: Slice, folder: Path) -> Compared:
-    """Enumerate both sides at once, and compare."""
+    """Enumerate a slice with TLC and with the real state machines in parallel, and compare them."""
     states = States()
     tlc.lay_out(
         folder,
@@ -158,20 +156,20 @@ def of_texts(states: States, text: dict[str, str]) -> View:
 
 
 def told(states: States, what: str, machines: dict[Any, None], model: dict[Any, None]) -> list[str]:
-    """The first differences, as people can read them."""
+    """Describe the first state or edge that only the code reaches, and likewise for the model."""
     lines = []
-    for side, here, there in (("the machines", machines, model), ("the model", model, machines)):
+    for side, here, there in (("the code", machines, model), ("the model", model, machines)):
         missing = [thing for thing in here if thing not in there]
         if missing:
             lines.append(
-                f"{len(missing)} {what}s of {side} alone, the first:\n"
+                f"{len(missing)} {what}s reached only by {side}; the first:\n"
                 f"{describe(states, missing[0])}"
             )
     return lines
 
 
 def describe(states: States, thing: Any) -> str:
-    """A state, or an edge as what it changes."""
+    """Format a state, or an edge as its label, its source state and the changes that it makes."""
     if isinstance(thing[1], str):
         before, label, after = thing
         return f"  {label}\n{describe(states, before)}\n  ->\n{difference(states, before, after)}"

@@ -1,9 +1,11 @@
-"""Runs of the embedded cluster, recorded as actions of the model.
+"""A recorder that translates runs of the embedded cluster into traces of model actions.
 
-Every step of a directory or node that changes its projection, or sends something new, becomes one
-action, or several where the model takes one step as several (then only the last is observed). A
-step that no action stands for raises `Unmapped`. One that is beyond the model (a session that is
-opened later, one copy more than it has) ends the trace before it.
+Each directory or node step that changes its projection, or sends a new message, becomes one action.
+If the model needs several actions for the step, only the last is observed. A step without a
+matching action raises `UnmappedStep`. A step beyond the model's bounds (a session opened later, or
+one copy too many) ends the trace before it.
+
+As in the model, `n`, `s` and `c` are the numbers of a node, a session and a copy, from 1.
 """
 
 from __future__ import annotations
@@ -53,18 +55,21 @@ PATHS = {
     ("filling", "checking"): ("Filled",),
     ("checking", "verified"): ("Checked",),
 }
-"""From what a node had of a copy to what it has: the actions."""
+"""The model actions for each change `(before, after)` of a copy's phase on a node."""
 
 Action = tuple[str, tuple[Any, ...]]
 
 
 class Unmapped(Exception):
-    """Raised when a machine does what no action of the model stands for."""
+    """Raised for a state machine step that corresponds to no action of the model."""
 
 
 @define
 class Event:
-    """One action of a trace; `observed` None inside a step."""
+    """One model action in a trace.
+
+    `observed` is the state after it, or None if it is not the last action of its step.
+    """
 
     name: str
     arguments: tuple[Any, ...]
@@ -73,7 +78,7 @@ class Event:
 
 @define
 class Trace:
-    """What was recorded of one run, and why it ends."""
+    """The recorded actions of one run. `end_reason` is why recording stopped early, or ""."""
 
     seed: int
     events: list[Event] = field(factory=list)
@@ -81,7 +86,7 @@ class Trace:
 
 
 class SlowWork:
-    """Byte work that takes its time, so that other things happen meanwhile."""
+    """A storage executor that delays completions randomly, so that other events interleave."""
 
     def __init__(
         self, inner: InlineByteWork, cluster: EmbeddedCluster, chance: random.Random
@@ -105,7 +110,7 @@ class SlowWork:
 
 
 class RecordedCluster(EmbeddedCluster):
-    """An embedded cluster that writes its steps down, from `record` on."""
+    """An embedded cluster that records its steps as model actions after `start_recording`."""
 
     def __init__(self, config: EmbeddedConfig, one: Slice, seed: int) -> None:
         self.trace = Trace(seed)
@@ -115,8 +120,9 @@ class RecordedCluster(EmbeddedCluster):
         super().__init__(config, store=MemoryStore(RECORD_TYPES, store_id="spec"))
 
     def was_registered(self, name: str) -> bool:
-        """Whether this boot's `Register` was sent since the recording began, so that it may arrive
-        once more.
+        """Return whether the node's current boot has sent `Register` since recording began.
+
+        Only then does the model allow a duplicate of it to arrive.
         """
         assert self._world is not None
         sent = {"k": "register", "n": int(name[1:]), "boot": self.boots[name], "over": 0}
@@ -124,15 +130,16 @@ class RecordedCluster(EmbeddedCluster):
         return number in self._world.msgs
 
     def deliver(self, message: Any, to: str = DIRECTORY) -> None:
-        """A message arrives, late or repeated."""
+        """Inject a message, as if it were delayed or duplicated."""
         self._step(self.members[to], message)
 
     def _bytework(self, name: str) -> Any:
         return SlowWork(super()._bytework(name), self, self._chance)
 
     def record(self) -> None:
-        """The model's first state: every node registered and ready, sessions open, nothing under
-        way.
+        """Start recording. The cluster must be in the model's initial state.
+
+        Every node is registered and ready, all sessions are open, and nothing is in flight.
         """
         state = self.state
         count = self._projection.slice.nodes
@@ -147,8 +154,6 @@ class RecordedCluster(EmbeddedCluster):
             ),
             boots=(1,) * count,
         )
-
-    # ---- stepping
 
     def _step(self, member: Member, event: Any) -> None:
         world = self._world
@@ -189,10 +194,8 @@ class RecordedCluster(EmbeddedCluster):
         fresh = not sent.keys() <= world.msgs.keys()
         return (evolve(world, msgs={**sent, **world.msgs}) if fresh else world), fresh
 
-    # ---- the directory
-
     def _causes(self) -> tuple[tuple[int, ...], tuple[int, ...], tuple[int, ...]]:
-        """What is due at the Tick that comes: sessions, nodes, copies."""
+        """Return the sessions, nodes and copies whose timers expire at the next `Tick`."""
         assert self._world is not None
         state, config = self.state, self.directory.config
         last = self.now if state.last_now is None else state.last_now
@@ -223,7 +226,7 @@ class RecordedCluster(EmbeddedCluster):
             return
         world = learnt(world, ready)
         if len(world.born) > self._projection.slice.copies:
-            self.trace.ends = "as many copies as the model has"
+            self.trace.ends = "the model's copy limit was reached"
             return
         after = self._directory_part(world)
         self._world, fresh = self._sent(world, ready)
@@ -285,8 +288,9 @@ class RecordedCluster(EmbeddedCluster):
         after: dict[str, Any],
         ready: Ready,
     ) -> list[Action]:
-        """The facts that a heartbeat repeats and that were news: the model's reports are never lost
-        for good.
+        """Return a `HearFact` action for each fact in a heartbeat that had an effect.
+
+        The model's heartbeats carry no facts. Instead, its reports can be delivered at any time.
         """
         assert self._world is not None
         freed = {
@@ -302,7 +306,7 @@ class RecordedCluster(EmbeddedCluster):
             told = record(k="fact", n=n, inc=inc, f=DURABLE[type(fact)], c=c)
             if self._projection.states.messages.number.get(told) not in self._world.msgs:
                 self.trace.ends = (
-                    "a fact is told again in a later registration; the model's nodes leave that "
+                    "a fact is resent in a later registration; the model's nodes leave that "
                     "to the inventory"
                 )
             heard.append(("HearFact", (n, inc, DURABLE[type(fact)], c)))
@@ -318,7 +322,7 @@ class RecordedCluster(EmbeddedCluster):
             and body.avoid
             and before["state"] == "WRITING" != after["state"]
         ):
-            # As if its time were up.
+            # The model treats a write that `avoid` aborts as one whose deadline has expired.
             return [("Tick", (frozenset(), frozenset(), frozenset({before["target"]})))]
         if after["born"] > before["born"]:
             place = dict(after["list"][after["born"] - 1])["node"]
@@ -340,8 +344,6 @@ class RecordedCluster(EmbeddedCluster):
         for c, change in enumerate(pins, 1):
             actions += [("Pin" if change > 0 else "Unpin", (s, c))] * abs(change)
         return actions + [("Ref" if refs > 0 else "Unref", (s,))] * abs(refs)
-
-    # ---- nodes
 
     def _after_node(
         self, world: World, n: int, event: Any, before: dict[str, Any], ready: Ready
@@ -381,7 +383,7 @@ class RecordedCluster(EmbeddedCluster):
     def _changed(
         self, n: int, c: int, event: Any, was: dict[str, Any], now: dict[str, Any]
     ) -> list[Action]:
-        """What happened to one copy at a node, by what has become of it."""
+        """Infer the model actions from the change in one copy's state on a node."""
         ended = [("Served", (n, c, t)) for t in sorted(was["serve"] - now["serve"])]
         if (was["ph"], now["ph"]) in PATHS:
             return [(name, (n, c)) for name in PATHS[(was["ph"], now["ph"])]]
@@ -406,8 +408,6 @@ class RecordedCluster(EmbeddedCluster):
             *[("ReaderGoes" if now["ph"] == "verified" else "TouchEnds", (n, c))] * -change,
         ]
 
-    # ---- life and death
-
     def start_directory(self) -> None:
         super().start_directory()
         if self._world is not None and not self.trace.ends:
@@ -415,7 +415,7 @@ class RecordedCluster(EmbeddedCluster):
             self._write([("Restart", ())], seen_directory(self._directory_part(self._world)))
 
     def start_node(self, name: str) -> None:
-        """The model's crash is the death of one boot and the first word of the next."""
+        """Start a node and record the model's `Crash`, which includes the new `Register`."""
         world, self._world = self._world, None
         super().start_node(name)
         if world is None or self.trace.ends:
@@ -441,15 +441,12 @@ NOTICES: dict[type, str] = {
 }
 
 
-# ---- what is observed
-
-
 def code(digits: list[int]) -> int:
     return sum(digit * 12**at for at, digit in enumerate(digits))
 
 
 def seen_directory(part: dict[str, Any]) -> tuple[Any, ...]:
-    """The twin of `SeenDirectory` in specs/pinfold_trace.tla."""
+    """Return the observed directory state, as `SeenDirectory` in specs/pinfold_trace.tla does."""
     listed = [dict(copy) for copy in part["list"]]
     roles = [ROLES.index(copy["role"]) + (6 if copy["absent"] else 0) for copy in listed]
     held = [sum(1 for pins in part["pins"] if pins[c] > 0) for c in range(len(listed))]
@@ -465,7 +462,7 @@ def seen_directory(part: dict[str, Any]) -> tuple[Any, ...]:
 
 
 def seen_node(part: dict[str, Any]) -> tuple[Any, ...]:
-    """The twin of `SeenNode`."""
+    """Return the observed node state, as `SeenNode` in specs/pinfold_trace.tla does."""
     has = [dict(copy) for copy in part["has"]]
     phases = code([PHASES.index(copy["ph"]) for copy in has])
     return part["term"], part["inc"], part["num"], phases, sum(copy["touch"] for copy in has)

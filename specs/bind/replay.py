@@ -1,8 +1,7 @@
-"""Walks that TLC takes at random through the model, taken again by the real machines, state by
-state.
+"""Replay of TLC's random walks through the model on the real state machines.
 
-A walk gives states, not actions: at each one, every step that the machines can take is taken, and
-one of them must end in the walk's next state.
+A walk lists states, not actions. In each state, the replay tries the steps that the state machines
+can take, and one of them must lead to the walk's next state.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from world import Projection, View, first
 
 @define
 class Replayed:
-    """`labels`: how often the machines took which action."""
+    """The result of replaying walks. `labels` counts how often each action was taken."""
 
     walks: int = 0
     steps: int = 0
@@ -33,7 +32,7 @@ class Replayed:
 
 
 def replay(one: Slice, folder: Path, walks: int, depth: int, seed: int) -> Replayed:
-    """Let TLC walk, and follow."""
+    """Generate random walks with TLC, and replay each on the real state machines."""
     begun = time.monotonic()
     tlc.lay_out(
         folder,
@@ -58,7 +57,7 @@ def replay(one: Slice, folder: Path, walks: int, depth: int, seed: int) -> Repla
 
 
 def follow(one: Slice, path: Path, result: Replayed) -> None:
-    """One walk."""
+    """Replay the walk in the file `path`, and add its steps or first mismatch to `result`."""
     states = States()
     projection = Projection(one, states)
     steps = Steps(projection)
@@ -73,7 +72,7 @@ def follow(one: Slice, path: Path, result: Replayed) -> None:
         )
         if found is None:
             change = f"{describe(states, here)}\n  ->\n{difference(states, here, there)}"
-            result.differences.append(f"{path.name}: the machines can't take step {at}\n{change}")
+            result.differences.append(f"{path.name}: the code cannot take step {at}\n{change}")
             return
         label, world = found
         result.steps += 1
@@ -81,7 +80,7 @@ def follow(one: Slice, path: Path, result: Replayed) -> None:
 
 
 def walked(states: States, path: Path) -> Iterator[View]:
-    """The states of one walk."""
+    """Yield the states of the TLC walk in the file `path`."""
     for text in re.split(r"^STATE_\d+ == *$", path.read_text(), flags=re.MULTILINE)[1:]:
         found = tlc.variables(text.split("\n====")[0].strip())
         yield states.of_text(found["dir"], found["node"], found["msgs"], found["left"])

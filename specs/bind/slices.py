@@ -1,6 +1,6 @@
-"""Named slices of the model: who takes part, and how much of what may happen.
+"""Slices: named, bounded configurations of the model, shared by TLC and the real state machines.
 
-One source for TLC and for the machines.
+A slice sets the numbers of nodes, sessions and copies, and how often each kind of event may occur.
 """
 
 from __future__ import annotations
@@ -20,14 +20,19 @@ BUDGETS = (
     "tell",
     "hear",
 )
-"""What a step may use up, in a stated order; the model's `left`."""
+"""The budgets that steps consume, in a fixed order. They are the fields of the model's `left`.
+
+`lapse` is a node's lease expiry, and `twist` an irregular step in creating a copy. `tell` is a node
+sending an inventory. `hear` is the directory processing one, or a report about an unknown copy.
+"""
 
 
 @define(frozen=True)
 class Slice:
-    """`edges`: labelled edges are compared too, not only states.
+    """A bounded configuration of the model.
 
-    `ci`: small enough for every change.
+    `edges` also compares labeled edges, not only states. `ci` marks slices that are small enough to
+    check on every change.
     """
 
     name: str
@@ -45,7 +50,7 @@ class Slice:
         return tuple([self.budget.get(name, 0) for name in BUDGETS])
 
     def module(self) -> str:
-        """The TLA+ module that gives the constants their values."""
+        """Return the TLA+ module that defines this slice's constants."""
         budget = ", ".join(
             f"{name} |-> {count}" for name, count in zip(BUDGETS, self.left(), strict=True)
         )
@@ -56,7 +61,7 @@ class Slice:
         )
 
     def settings(self, *checks: str) -> str:
-        """The configuration file beside it."""
+        """Return the TLC configuration file for this slice, with `checks` appended."""
         constants = (
             "CONSTANTS Node <- SliceNode Session <- SliceSession Budget <- SliceBudget None = "
             "None\n"
@@ -70,7 +75,7 @@ SLICES = {
     for one in (
         Slice(
             "tiny",
-            "one node, one session, one copy: create, write, seal, pin, refer, evict, free",
+            "one node, one session, one copy: create, write, seal, pin, ref, evict, free",
             1,
             1,
             1,
@@ -89,7 +94,7 @@ SLICES = {
         ),
         Slice(
             "share",
-            "one node, two sessions: both pin and refer, either ends",
+            "one node, two sessions: both take pins and refs, and either may end",
             1,
             2,
             1,
@@ -107,7 +112,7 @@ SLICES = {
         ),
         Slice(
             "back",
-            "two nodes: a move there, and back onto what retires",
+            "two nodes: a move, and a move back onto the retiring copy",
             2,
             1,
             2,
@@ -116,7 +121,7 @@ SLICES = {
         ),
         Slice(
             "restart",
-            "two nodes: a move, and the directory starts again at any point of it",
+            "two nodes: a move, and the directory restarts at any point of it",
             2,
             1,
             2,
@@ -126,7 +131,7 @@ SLICES = {
         ),
         Slice(
             "repair",
-            "one node: the directory starts again, inventories are late",
+            "one node: the directory restarts, inventories are delayed",
             1,
             1,
             1,
@@ -152,7 +157,7 @@ SLICES = {
         ),
         Slice(
             "heirs",
-            "two nodes: a replica, and the owner is away for good",
+            "two nodes: a replica, and the owner is permanently unreachable",
             2,
             1,
             2,
@@ -162,8 +167,7 @@ SLICES = {
         ),
         Slice(
             "spares",
-            "two nodes: a move, and the new owner is away for good while the old one's bytes "
-            "retire",
+            "two nodes: a move, and the new owner is lost while the old copy retires",
             2,
             1,
             2,
@@ -177,7 +181,7 @@ SLICES = {
 WALKS = (
     Slice(
         "quiet_walks",
-        "two nodes, two sessions: moves and replicas, nobody dies",
+        "two nodes, two sessions: moves and replicas, no crashes",
         2,
         2,
         4,
@@ -186,7 +190,7 @@ WALKS = (
     ),
     Slice(
         "wild_walks",
-        "three nodes, two sessions, some of everything",
+        "three nodes, two sessions, all kinds of events",
         3,
         2,
         5,
@@ -205,4 +209,4 @@ WALKS = (
         },
     ),
 )
-"""What TLC walks through at random: far more than can be enumerated."""
+"""Slices that are far too large to enumerate, which TLC samples with random walks."""

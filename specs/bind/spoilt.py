@@ -1,6 +1,6 @@
-"""The model with one thing spoilt: each must be refused, or the properties prove nothing.
+"""Mutants of the TLA+ model. TLC must reject each, which shows that the properties are not vacuous.
 
-One line each, found in the text.
+Each mutant replaces one line of the model, which is located by its text.
 """
 
 from __future__ import annotations
@@ -15,7 +15,10 @@ from slices import SLICES, Slice
 
 @define(frozen=True)
 class Spoilt:
-    """`old` in `file` becomes `new`; TLC must then find one of `finds` violated in `slice`."""
+    """A mutant that replaces `old` with `new` in the module `file`.
+
+    TLC must then report one of the `expected` properties as violated in `slice`.
+    """
 
     name: str
     file: str
@@ -30,7 +33,7 @@ BACK = SLICES["back"]
 
 SPOILT = (
     Spoilt(
-        "absence counts whenever the inventory was taken (INV-1)",
+        "a delayed inventory can prove absence (INV-1)",
         "pinfold",
         "m.term = d.term /\\ m.num >= d.ordered[c])",
         "TRUE)",
@@ -46,7 +49,7 @@ SPOILT = (
         ("INV1",),
     ),
     Spoilt(
-        "a FREEING copy is taken back (why 6)",
+        "a move reuses a FREEING copy (COPY-3)",
         "pinfold",
         '{c \\in There(n) : dir.list[c].role \\in {"REPLICA", "RETIRING"} /\\ ~dir.list[c].absent}',
         '{c \\in Copy : dir.list[c].node = n /\\ dir.list[c].role \\in {"REPLICA", "RETIRING", '
@@ -55,7 +58,7 @@ SPOILT = (
         ("COPY3", "Safe"),
     ),
     Spoilt(
-        "bytes go while somebody reads them (USE-1)",
+        "data is released during a read (USE-1)",
         "pinfold",
         'node[n].has[c].ph = "freeing" /\\ node[n].has[c].touch = 0',
         'node[n].has[c].ph = "freeing"',
@@ -63,7 +66,7 @@ SPOILT = (
         ("USE2",),
     ),
     Spoilt(
-        "an order is taken whatever its number (FENCE-1)",
+        "an order is accepted regardless of its number (FENCE-1)",
         "pinfold",
         "(m.term = x.term /\\ m.num > x.num)",
         "m.term = x.term",
@@ -71,7 +74,7 @@ SPOILT = (
         ("NUMBER1",),
     ),
     Spoilt(
-        "a late registration of a dead boot replaces the living one (rule 9)",
+        "a late registration of a dead boot replaces the live one",
         "pinfold",
         "(dir.alive[n] \\/ m.over # dir.inc[n])",
         "FALSE",
@@ -79,7 +82,7 @@ SPOILT = (
         ("Safe",),
     ),
     Spoilt(
-        "an evict frees what is pinned",
+        "an eviction frees a pinned copy",
         "pinfold_rows",
         '[] c \\in stay /\\ Pinned(d, c) -> [@[c] EXCEPT !.role = "RETIRING"]\n',
         "\n",
@@ -87,7 +90,7 @@ SPOILT = (
         ("USE3",),
     ),
     Spoilt(
-        "a retired copy goes under a pin",
+        "a retiring copy is freed while pinned",
         "pinfold_rows",
         "/\\ ~d.list[c].absent /\\ ~Pinned(d, c) /\\",
         "/\\ ~d.list[c].absent /\\",
@@ -95,7 +98,7 @@ SPOILT = (
         ("USE3",),
     ),
     Spoilt(
-        "a commit leaves the epoch as it was (EPOCH-1)",
+        "a commit does not raise the epoch (EPOCH-1)",
         "pinfold_rows",
         'THEN Swap(d, Promoted(d, Decided(d, "LOCAL", "NONE", NoCopy), c))',
         'THEN [Swap(d, Promoted(d, Decided(d, "LOCAL", "NONE", NoCopy), c)) EXCEPT !.epoch = '
@@ -107,7 +110,7 @@ SPOILT = (
 
 
 def refused(one: Spoilt, folder: Path) -> tuple[str, float]:
-    """What TLC finds violated in the spoilt model, "" for nothing."""
+    """Run TLC on a mutant, and return the violated property ("" if none) and the seconds taken."""
     slice_ = one.slice
     settings = slice_.settings("INVARIANT Safe", ACTIONS)
     tlc.lay_out(folder, **{f"{slice_.name}__tla": slice_.module(), f"{slice_.name}__cfg": settings})
@@ -115,8 +118,8 @@ def refused(one: Spoilt, folder: Path) -> tuple[str, float]:
     text = path.read_text()
     if text.count(one.old) != 1:
         raise tlc.Failed(
-            f"spoilt model '{one.name}': its place is in {path.name} {text.count(one.old)} times, "
-            "not once"
+            f"model mutant '{one.name}': its text occurs in {path.name} {text.count(one.old)} "
+            "times, not once"
         )
     path.write_text(text.replace(one.old, one.new))
     verdict = tlc.run(folder, slice_.name)

@@ -1,10 +1,11 @@
-"""Everything that can happen in a world: `(label, world after)`; labels are the names of the
-model's actions.
+"""The successors of a world, as `(label, next world)`. Labels are the model's action names.
 
-Commands are tried in every state, also where the machines refuse them: what changes something must
-be a step of the model, what is refused must change nothing. Each step goes through a machine's one
-door; nothing here knows a rule of the protocol. What is due is not modelled: a step makes one thing
-due and then gives a Tick.
+Commands are tried in every state, even where the state machines refuse them: a command that changes
+the state must be a step of the model, and a refused one must change nothing. Each step goes through
+a state machine's `step()`, so this module encodes no protocol rule. Time is not modeled: a timer
+step makes one timer due and then delivers a `Tick`.
+
+As in the model, `n` and `s` are the numbers of a node and a session, from 1.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ FETCHING = {"asked", "filling", "checking"}
 
 
 class Steps:
-    """The steps of the worlds of one slice."""
+    """The generator of successor worlds for one slice."""
 
     def __init__(self, projection: Projection) -> None:
         self.projection = projection
@@ -63,8 +64,6 @@ class Steps:
                 yield from self._at_node(world, n)
             yield from self._death(world, n)
 
-    # ---- stepping
-
     def _directory(
         self,
         world: World,
@@ -72,7 +71,7 @@ class Steps:
         prepare: Callable[[DirectoryState], None] | None = None,
         spend: str = "",
     ) -> World:
-        """The directory steps; its commit is durable and its messages are under way."""
+        """Return the world after a directory step, including its commit and messages."""
         directory = world.directory.copy()
         if prepare is not None:
             prepare(directory.state)
@@ -95,7 +94,7 @@ class Steps:
         prepare: Callable[[NodeState], None] | None = None,
         spend: str = "",
     ) -> World:
-        """A node steps."""
+        """Return the world after node `n` handles `event`."""
         node = world.nodes[n - 1].copy()
         if prepare is not None:
             prepare(node.state)
@@ -113,8 +112,6 @@ class Steps:
         if sent.keys() <= world.msgs.keys():
             return world
         return evolve(world, msgs={**sent, **world.msgs})
-
-    # ---- commands
 
     def _command(self, world: World, s: int, body: Body, spend: str = "") -> World:
         number = world.sessions[s - 1]
@@ -194,15 +191,14 @@ class Steps:
             yield "DropReplica", self._command(world, s, commands.DropReplica(SPEC.group, copy))
 
     def _accepted(self, world: World, after: World) -> bool:
-        """A refused command has used up nothing; one that needs more copies than the slice has is
-        beyond its bound.
+        """Return whether a command changed the directory and stayed within the slice's copy limit.
+
+        A refused command is not a step, so it consumes no budget.
         """
         return (
             len(after.born) <= self.slice.copies
             and self.projection.view(after)[0] != self.projection.view(world)[0]
         )
-
-    # ---- time at the directory
 
     def _times(self, world: World) -> Iterator[Step]:
         state = world.directory.state
@@ -232,7 +228,7 @@ class Steps:
             yield "Restart", self._restart(world)
 
     def _restart(self, world: World) -> World:
-        """A new term, from what is durable alone: the writes of all commits so far (DUR-1)."""
+        """Restart the directory in a new term, using only its committed writes (DUR-1)."""
         directory = world.directory
         again = Directory(directory.config, Directory.load(world.tables))
         tables = written(world.tables, again.start(NOW).persist)
@@ -243,8 +239,6 @@ class Steps:
             left=spent(world.left, "restart"),
             parts=[-1, world.parts[1]],
         )
-
-    # ---- messages
 
     def _deliver(self, world: World, number: int, target: str, message: Any) -> Iterator[Step]:
         if target == DIRECTORY:
@@ -290,8 +284,6 @@ class Steps:
             if not strange or has(world, "hear"):
                 yield "DoHearFact", self._directory(world, message, spend="hear" if strange else "")
 
-    # ---- at a node
-
     def _at_node(self, world: World, n: int) -> Iterator[Step]:
         state = world.nodes[n - 1].state
         for work in state.works.values():
@@ -334,8 +326,9 @@ class Steps:
                 )
 
     def _heartbeat(self, world: World, n: int) -> World:
-        """The node beats and the directory hears it at once: late heartbeats say nothing that a
-        present one does not.
+        """Make a node send a heartbeat, and deliver it to the directory at once.
+
+        Delayed heartbeats are omitted, because they carry nothing that a current one does not.
         """
         node = world.nodes[n - 1].copy()
         node.state.links[0] = evolve(node.state.links[0], heartbeat_at=NOW)
@@ -344,7 +337,7 @@ class Steps:
             for send in node.step(Tick(), NOW).send
             if isinstance(send.message, reports.Heartbeat)
         ]
-        # The model's heartbeats repeat no facts: its reports can arrive at any time.
+        # The model's heartbeats repeat no facts, because its reports can arrive at any time.
         beat = evolve(beats[0], facts=())
         return self._directory(evolve(world, nodes=swapped(world.nodes, n, node)), beat)
 
@@ -366,7 +359,7 @@ class Steps:
             )
 
     def _completed(self, world: World, n: int, work: Work) -> Step:
-        """Byte work comes to its end."""
+        """Return the step in which a storage operation on node `n` completes."""
         state = world.nodes[n - 1].state
         word = phase(state, state.copies[work.copy])
         if work.kind is Kind.RELEASE:
@@ -381,7 +374,7 @@ class Steps:
         return label, self._node(world, n, events.InstanceVerified(work.job, work.copy, MANIFEST))
 
     def _death(self, world: World, n: int) -> Iterator[Step]:
-        """The process dies and a new boot begins, with nothing; its first Tick registers."""
+        """Yield the step in which node `n` crashes, restarts empty and sends `Register`."""
         if not has(world, "crash"):
             return
         boot = world.boots[n - 1] + 1
@@ -432,12 +425,12 @@ def swapped(nodes: tuple[Node, ...], n: int, node: Node) -> tuple[Node, ...]:
 
 
 def passes_ask(state: NodeState, ask: orders.HeartbeatSeen) -> bool:
-    """Whether the node does anything about it: only then is it counted."""
+    """Return whether the node acts on an inventory request. Only then does it consume budget."""
     return ask.incarnation == state.links[0].incarnation and ask.term >= state.links[0].term
 
 
 def make_due(state: DirectoryState, copy: CopyId) -> None:
-    """This copy's own time has come."""
+    """Make the timer of a copy expire now in the directory."""
     listed = state.copies[SPEC.group]
     state.copies[SPEC.group] = tuple(
         [evolve(one, due=NOW) if one.id == copy else one for one in listed]

@@ -1,8 +1,7 @@
-"""Random runs of the embedded cluster under faults, validated by TLC in one batch; one of them
-spoilt on purpose.
+"""Trace validation: TLC checks random, fault-injected runs of the embedded cluster in one batch.
 
-Every kind of step must stand for an action of the model, every action must be seen in an accepted
-trace, and the spoilt trace must be refused at the event that was spoilt.
+Every step must map to an action of the model, and every action must occur in an accepted trace. One
+trace is corrupted on purpose, and must be rejected at the corrupted event.
 """
 
 from __future__ import annotations
@@ -56,7 +55,7 @@ BETWEEN_NODES = Faults(loss=0.15, delay_ms=(0, 400))
 
 
 def record(seed: int, events_max: int) -> Trace:
-    """One random run."""
+    """Run a cluster with random operations and faults, and return up to `events_max` events."""
     chance = random.Random(seed)
     config = EmbeddedConfig(
         nodes=("n1", "n2"),
@@ -105,11 +104,11 @@ KINDS = (
     *("pin",) * 2,
     *("release",) * 4,
 )
-"""What clients ask for, by weight."""
+"""The kinds of client operation, each repeated according to its weight."""
 
 
 class Run:
-    """What clients, operators and fate do in one run."""
+    """The random client operations and faults of one run."""
 
     def __init__(self, cluster: RecordedCluster, chance: random.Random, clients: list[str]) -> None:
         self.cluster = cluster
@@ -148,15 +147,15 @@ class Run:
         cluster.advance(chance.choice((0, 1, 5, 20, 60, 200, 400)))
 
     def _alone(self, name: str) -> None:
-        """A node can't be heard for a while."""
+        """Partition a node from the directory for a random time."""
         self.cluster.wire.cut(f"node/{name}", DIRECTORY)
         self.cluster.advance(self.chance.choice((300, 2_000, 5_500)))
         self.cluster.wire.heal(f"node/{name}", DIRECTORY)
 
     def _late_registration(self, name: str) -> None:
-        """A second copy of an earlier `Register` arrives after the lease has ended, and the node
-        does not hear the answer: the directory has a registration that its own node has not heard
-        of.
+        """Deliver a duplicate of an earlier `Register` after the node's lease has expired.
+
+        The response is lost, so the directory has a registration that the node is unaware of.
         """
         cluster = self.cluster
         wire, config = cluster.wire, cluster.node(name).config
@@ -174,8 +173,9 @@ class Run:
         wire.heal(config.address, DIRECTORY)
 
     def _late_end(self, name: str) -> None:
-        """An `EndWrite` arrives for a copy that is there already, and the node says that it is
-        sealed: best for one that was fetched, of which it has said that in other words.
+        """Deliver an `EndWrite` for an already verified copy, so that the node reports `Sealed`.
+
+        A fetched copy is preferred, because the node reported it as `CopyDone` before.
         """
         state = self.cluster.node(name).state
         there = sorted(
@@ -188,9 +188,9 @@ class Run:
             self.cluster.deliver(end, f"node/{name}")
 
     def _write_twice(self, name: str) -> None:
-        """A streaming writer repeats a block.
+        """Write a block twice, as a streaming writer may.
 
-        A put cannot show this, because its last block also ends the write.
+        A put cannot cause this, because its last block also ends the write.
         """
         state = self.cluster.node(name).state
         for copy in [copy for copy in state.copies.values() if phase(state, copy) == "reserved"]:
@@ -236,11 +236,8 @@ class Run:
         return Do(commands.Unpin(hold.id) if hold.kind is HoldKind.PIN else commands.Unref(hold.id))
 
 
-# ---- as a module of TLA+
-
-
 def written(value: Any) -> str:
-    """A value as TLA+ text."""
+    """Format a Python value as TLA+ source."""
     if isinstance(value, bool):
         return "TRUE" if value else "FALSE"
     if isinstance(value, str):
@@ -268,7 +265,7 @@ SETTINGS = TRACED.settings("INVARIANT Safe").replace("SPECIFICATION Spec", "SPEC
 
 
 def judge(traces: list[list[Event]], folder: Path) -> tuple[set[int], tlc.Verdict]:
-    """Which traces (from 0) are behaviours of the model."""
+    """Run TLC on the traces, and return the indices of the accepted ones and TLC's result."""
     root = TRACED.module().replace("EXTENDS pinfold", "EXTENDS pinfold_trace")
     tlc.lay_out(
         folder, traced__tla=root, traced__cfg=SETTINGS, pinfold_traces__tla=module_of(traces)
@@ -280,7 +277,11 @@ def judge(traces: list[list[Event]], folder: Path) -> tuple[set[int], tlc.Verdic
 
 @define
 class Judged:
-    """The result of a batch. `names` counts the actions in accepted traces."""
+    """The result of validating a batch of traces.
+
+    `names` counts the actions in accepted traces. `spoilt_at` is the event that was corrupted on
+    purpose, and `refused_at` the event at which TLC rejected that trace.
+    """
 
     traces: int = 0
     events: int = 0
@@ -293,8 +294,9 @@ class Judged:
 
 
 def spoil(events: list[Event]) -> tuple[list[Event], int]:
-    """The trace with one observation wrong, somewhere in its second half: which event that is, from
-    1.
+    """Corrupt one observation in the second half of a trace.
+
+    Return the new trace and the position of the corrupted event, from 1.
     """
     for at in range(len(events) // 2, len(events)):
         event = events[at]
@@ -305,11 +307,11 @@ def spoil(events: list[Event]) -> tuple[list[Event], int]:
                 Event(event.name, event.arguments, seen),
                 *events[at + 1 :],
             ], at + 1
-    raise ValueError("no step of the directory in the second half of the trace")
+    raise ValueError("no directory step in the second half of the trace")
 
 
 def validate(count: int, events_max: int, folder: Path, seed: int = 1) -> Judged:
-    """Record, spoil one, judge all."""
+    """Record `count` traces, add a corrupted one, and validate them all with TLC."""
     begun = time.monotonic()
     result = Judged()
     recorded = [record(seed + at, events_max) for at in range(count)]
@@ -326,12 +328,13 @@ def validate(count: int, events_max: int, folder: Path, seed: int = 1) -> Judged
         for event in batch[at]:
             result.names[event.name] = result.names.get(event.name, 0) + 1
     if len(batch) in accepted:
-        result.differences.append("the spoilt trace was accepted")
+        result.differences.append("the corrupted trace was accepted")
     _, alone = judge([spoilt], folder)
     result.refused_at = alone.depth
     if result.refused_at != result.spoilt_at:
         result.differences.append(
-            f"the trace was spoilt at event {result.spoilt_at} and refused at {result.refused_at}"
+            f"the trace was corrupted at event {result.spoilt_at} but rejected at "
+            f"{result.refused_at}"
         )
     for at in [at for at in range(len(batch)) if at not in accepted][:3]:
         _, alone = judge([batch[at]], folder)
@@ -340,7 +343,7 @@ def validate(count: int, events_max: int, folder: Path, seed: int = 1) -> Judged
             for n, e in enumerate(batch[at][: alone.depth], 1)
         )
         result.differences.append(
-            f"a recorded trace is no behaviour of the model, at event {alone.depth}:\n{told}"
+            f"a recorded trace is not a behavior of the model, at event {alone.depth}:\n{told}"
         )
     result.seconds = time.monotonic() - begun
     return result

@@ -1,9 +1,8 @@
-"""TLA+ values as Python values, and numbers for those that were met: how a state of TLC's and one
-of the machines' compare.
+"""Parsing and interning of TLA+ values, so that states of TLC and of the code can be compared.
 
-A record is a sorted tuple of its fields, a function over 1..n or a sequence is a tuple, a set is a
-frozenset, a model value is its name, `None` is `None`. Equal values have equal numbers (`Pool`),
-whichever side they came from.
+A record becomes a sorted tuple of its fields, a sequence or a function over 1..n a tuple, a set a
+frozenset, a model value its name, and the model's `None` Python's None. `ValuePool` gives equal
+values the same number, whichever side they came from.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ def record(**fields: Any) -> tuple[tuple[str, Any], ...]:
 
 
 def parse(text: str) -> Any:
-    """One value as TLC prints it."""
+    """Parse one TLA+ value as TLC prints it."""
     tokens = _TOKEN.findall(text)
     value, at = _value(tokens, 0)
     if at != len(tokens):
@@ -62,7 +61,7 @@ def _record(tokens: list[str], at: int) -> tuple[Any, int]:
 
 
 class Pool:
-    """Numbers for values, in the order in which they were met."""
+    """An intern table that numbers values in order of first appearance."""
 
     def __init__(self) -> None:
         self.number: dict[Any, int] = {}
@@ -77,7 +76,7 @@ class Pool:
 
 
 class States:
-    """States in four parts, each by number: `(directory, nodes, messages, budgets)`."""
+    """An intern table for model states: `(directory, nodes, messages, budgets)`, each by number."""
 
     def __init__(self) -> None:
         self.parts = Pool()
@@ -88,7 +87,7 @@ class States:
     def of_text(
         self, dir_: str, node: str, msgs: str, left: str
     ) -> tuple[int, int, frozenset[int], int]:
-        """A state from the texts of its four variables."""
+        """Parse and intern a state, given the text of its four variables."""
         return self._part(dir_), self._part(node), self._messages(msgs), self._part(left)
 
     def _part(self, text: str) -> int:
@@ -112,7 +111,7 @@ class States:
 
 
 def _records(text: str) -> list[str]:
-    """The records of a set, as texts."""
+    """Split the text of a set of records into the text of each record."""
     found: list[str] = []
     depth = begin = 0
     for match in re.finditer(r"[\[\]]", text):

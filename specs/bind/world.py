@@ -1,17 +1,17 @@
-"""A world of the real machines (`Directory`, `Node`), and its published projection to a state of
-the model.
+"""A world of real `Directory` and `Node` state machines, and its projection onto the TLA+ model.
 
-The projection (specs/tla.md has it in words):
+The projection (see Refinement mapping in specs/tla.md):
 
-    copy 1, 2, ...          the copies in the order of their reservation; the machines' ids are
-                            revisions
-    epoch                   how many different epochs the group's durable record has gone through
-    registration 1, 2, ...  per node, the incarnations in the order in which they were given
+    copy 1, 2, ...          the copies in order of reservation; their real IDs are revisions
+    epoch                   the number of distinct epochs in the group's committed records
+    registration 1, 2, ...  per node, the incarnations in order of issue
     pins, refs              counts of live holds per session
-    a node's copy           condition, job and running byte work, as one word; guards and loads, as
-                            `touch` and `serve`
-    messages                reports are taken apart into facts; what the model does not know is not
-                            kept (`translate`)
+    a node's copy           condition, copy job and running storage I/O as one phase; guards and
+                            loads as `touch` and `serve`
+    messages                reports are split into single facts; messages that the model lacks
+                            are dropped (`project_messages`)
+
+As in the model, `n`, `s` and `c` are the numbers of a node, a session and a copy, from 1.
 """
 
 from __future__ import annotations
@@ -46,8 +46,8 @@ from pinfold.core.node.state import Kind, NodeConfig, NodeState, TierRoom
 from pinfold.core.reports import Condition
 
 NOW: Final = 1
-"""The one instant of a world. What is due when is left out: the steps make something due, and then
-give a Tick.
+"""The fixed time of every world. Time is not modeled: a step makes a timer due and then delivers a
+`Tick`.
 """
 
 DIRECTORY: Final = Peer("directory/0")
@@ -111,10 +111,11 @@ def node_config(n: int) -> NodeConfig:
 
 @define
 class World:
-    """Treated as frozen.
+    """The state of a directory, its nodes and the network. Treated as immutable.
 
-    `msgs`: what was ever sent, by its number in the pool: `(target, message)`. The rest is memory
-    of what the machines' own numbers mean in the model.
+    `msgs` holds every message ever sent as `(target, message)`, by its interned number. `left`
+    holds the remaining budgets. The other ID fields map the implementation's IDs to the model's
+    numbers.
     """
 
     directory: Directory
@@ -128,24 +129,22 @@ class World:
     boots: tuple[int, ...] = ()
     tokens: tuple[tuple[str, int], ...] = ()
     tables: dict[str, dict[Any, Any]] = field(factory=dict)
-    """What is durable; kept where the slice has restarts."""
+    """The committed metadata tables. Kept only if the slice has restarts."""
     parts: list[int] = field(factory=lambda: [-1, -1])
-    """The numbers of directory and nodes as projected; -1: not yet."""
+    """The cached interned projections of the directory and of the nodes; -1 if not yet computed."""
 
 
 class Wrong(Exception):
-    """Raised when the machines break what the model takes for granted; its text says what."""
+    """Raised when the state machines violate an assumption of the model."""
 
 
 class Projection:
-    """From worlds to numbered states of the model."""
+    """The refinement mapping from worlds to interned model states."""
 
     def __init__(self, one: Slice, states: States) -> None:
         self.slice = one
         self.states = states
         self.copies = range(1, one.copies + 1)
-
-    # ---- the whole
 
     def view(self, world: World) -> View:
         put, parts = self.states.parts.put, world.parts
@@ -210,8 +209,6 @@ class Projection:
     def ordinal(self, world: World, copy: CopyId) -> int:
         return 0 if copy == NO_COPY else world.born.index(copy) + 1
 
-    # ---- a node
-
     def _node(self, world: World, n: int) -> Any:
         state = world.nodes[n - 1].state
         link = state.links[0]
@@ -246,13 +243,11 @@ class Projection:
         ) - len(loads)
         return record(ph=phase(state, copy), touch=touch, serve=serve, bad=bool(copy.failed))
 
-    # ---- messages
-
     def translate(self, world: World, ready: Ready) -> dict[int, tuple[str, Any]]:
-        """What a step has sent, as messages of the model.
+        """Return the messages that a step has sent, keyed by their interned model messages.
 
-        What the model has no word for is left out: answers to clients, `PeerGone`, and a
-        `HeartbeatSeen` that asks for nothing.
+        Messages that the model lacks are omitted: responses to clients, `PeerGone`, and a
+        `HeartbeatSeen` that requests no inventory.
         """
         found: dict[int, tuple[str, Any]] = {}
         for one in (*ready.send, *ready.reply):
@@ -353,7 +348,7 @@ class Projection:
 
 
 def taken_apart(target: str, message: Any) -> list[tuple[str, Any]]:
-    """A report of several facts as several reports of one: finer than any wire delivers it."""
+    """Split a report into one report per fact, which is finer than any transport delivers."""
     if isinstance(message, reports.Report):
         return [
             (target, reports.Report(message.node, message.incarnation, (fact,)))
@@ -363,7 +358,7 @@ def taken_apart(target: str, message: Any) -> list[tuple[str, Any]]:
 
 
 def phase(state: NodeState, copy: NodeCopy) -> str:
-    """What a node has of a copy, as one word of the model."""
+    """Return the model's phase (`ph`) for a copy on a node."""
     if copy.condition is Condition.VERIFIED:
         return "verified"
     if copy.condition is Condition.FREEING:
@@ -380,13 +375,11 @@ def phase(state: NodeState, copy: NodeCopy) -> str:
     return "stored" if copy.stored else "reserved"
 
 
-# ---- the beginning
-
-
 def first(one: Slice) -> World:
-    """Every node is registered and has told its first inventory; every session is open.
+    """Return the initial world of a slice.
 
-    Nothing is under way.
+    Every node is registered and has sent its first inventory, every session is open, and nothing is
+    in flight.
     """
     directory = Directory(CONFIG, Directory.blank("spec"))
     kept = [directory.start(NOW)]
@@ -415,9 +408,9 @@ def first(one: Slice) -> World:
 
 
 def talk(directory: Directory, node: Node, event: Any) -> list[Ready]:
-    """Give a node an event, and carry what the two say to each other until they are silent.
+    """Give a node an event, and exchange messages with the directory until none is left.
 
-    Returns the directory's steps.
+    Return the outputs of the directory's steps.
     """
     steps = []
     waiting = list(node.step(event, NOW).send)
@@ -434,7 +427,7 @@ def talk(directory: Directory, node: Node, event: Any) -> list[Ready]:
 def written(
     tables: dict[str, dict[Any, Any]], writes: tuple[effects.Write, ...]
 ) -> dict[str, dict[Any, Any]]:
-    """The tables after one commit; those before are left alone."""
+    """Return the tables after one commit, without modifying the original ones."""
     after = dict(tables)
     for table in {table: None for table, _, _ in writes}:
         after[table] = dict(after.get(table, {}))
@@ -447,9 +440,9 @@ def written(
 
 
 def learnt(world: World, ready: Ready) -> World:
-    """What a step of the directory says about its own numbers.
+    """Add the copy IDs, epochs and incarnations that a directory step has issued to the world.
 
-    The epochs are those that it has made durable, one by one.
+    Only epochs in committed writes count, in the order of the writes.
     """
     state = world.directory.state
     born = sorted(
@@ -471,7 +464,7 @@ def learnt(world: World, ready: Ready) -> World:
 
 
 def heard(world: World, node: Node) -> World:
-    """What a node's tokens stand for."""
+    """Add a node's new fetch tokens to the world, each mapped to its copy's model number."""
     tokens = dict(world.tokens)
     for token, copy in node.state.tokens.items():
         tokens.setdefault(token, world.born.index(copy) + 1)
