@@ -1,5 +1,6 @@
-"""The `pinfold` command line. This entry point has no dependencies; the commands need the
-extras.
+"""The `pinfold` command line.
+
+The entry point has no dependencies; the commands need the optional extras.
 """
 
 from pinfold.cli.entry import EXTRAS, main

@@ -1,6 +1,6 @@
-"""`pinfold backup`: a copy of a directory's metadata, while it runs.
+"""`backup`, `restore` and `move-metadata`: commands that copy or rebuild a directory's metadata.
 
-`pinfold restore`: go on from it, or without any.
+A backup can be taken while the directory runs. A restore works with or without a backup.
 """
 
 from __future__ import annotations
@@ -33,9 +33,10 @@ MARGIN_S = 86_400
 def open_store(
     settings: Settings, folder: Path, *, copied: bool = False, cluster: str = ""
 ) -> LmdbStore:
-    """The shard's store in `folder`: to read it, or, as a copy, to go on from it.
+    """Open the shard's LMDB store in `folder`, read-only by default.
 
-    `cluster`: a new one, for the nodes of that.
+    With `copied`, open a copy for writing, to continue from it. With `cluster`, create a new store
+    for the nodes of that cluster.
     """
     from pinfold.backends.metadata.lmdb import LmdbStore
     from pinfold.core.directory.state import FORMAT, RECORD_TYPES
@@ -237,7 +238,8 @@ def move_metadata(given: Given, to: str) -> None:
             _keep_etcd(settings, remote)
             with open_store(settings, fresh) as copy:
                 _upload(remote, copy)
-            _install(fresh, data)  # marked as a backup
+            # The installed file is marked as a backup, so no directory starts on it.
+            _install(fresh, data)
     else:
         with suppress(StoreMissing), open_store(settings, data) as found:
             if not found.is_copy:
@@ -246,7 +248,7 @@ def move_metadata(given: Given, to: str) -> None:
             etcd.open_store(settings, remote, create=False) as store,
             _staging(settings, None) as fresh,
         ):
-            store.fence(store.term + 1)  # a stalled leader may wake up
+            store.fence(store.term + 1)  # fence out a stalled leader that may still wake up
             _download(settings, remote, fresh)
             open_store(settings, fresh, copied=True).close()
             _install(fresh, data)
@@ -256,6 +258,7 @@ def move_metadata(given: Given, to: str) -> None:
 
 
 def _idle_etcd(settings: Settings) -> Etcd:
+    """Connect to etcd. Raises StoreBusy if a leader or standby is using the store."""
     from pinfold.backends.base import StoreBusy
     from pinfold.backends.metadata.election import is_in_use
 
@@ -294,7 +297,10 @@ def _upload(remote: Etcd, source: LmdbStore) -> None:
 
 
 def _keep_etcd(settings: Settings, remote: Etcd, *, required: bool = False) -> Path | None:
-    """Back up the store in etcd before it is replaced. Returns None if there is no readable one."""
+    """Back up the store in etcd before it is replaced, and return the backup's folder.
+
+    Return None if etcd has no readable store, unless `required` is set.
+    """
     from pinfold.backends.base import StoreDamaged, StoreMissing, StoreVersion
 
     kept = next(
@@ -309,7 +315,7 @@ def _keep_etcd(settings: Settings, remote: Etcd, *, required: bool = False) -> P
 
 
 def _keeps_records(settings: Settings, else_what: str) -> None:
-    """Raises ConfigError if the directory has its records in memory alone."""
+    """Raise ConfigError if the directory keeps its records only in memory."""
     if settings.directory.store == "memory":
         raise ConfigError(
             "directory.store is memory, so each start rebuilds the metadata from nodes and "
@@ -318,8 +324,9 @@ def _keeps_records(settings: Settings, else_what: str) -> None:
 
 
 def _of_another_version(settings: Settings) -> list[str]:
-    """The cluster of the metadata that are there, if they are another pinfold's: what can't be read
-    is surely no new cluster.
+    """Return the cluster ID of existing metadata in another version's format, or an empty list.
+
+    Metadata that this version cannot read certainly does not belong to a new cluster.
     """
     from pinfold.backends.base import StoreError, StoreVersion
 
@@ -332,9 +339,9 @@ def _of_another_version(settings: Settings) -> list[str]:
 
 
 def _marked(settings: Settings) -> str:
-    """The cluster whose mark the folders bear that the settings name.
+    """Return the cluster ID in the ownership markers of the configured disk and shared stores.
 
-    Raises ConfigError if there is none, or more than one.
+    Raises ConfigError if there is no ID, or more than one.
     """
     from pinfold.backends.tiers.files import MARK_NAME
     from pinfold.settings.stores import open_shared
@@ -360,8 +367,10 @@ def _marked(settings: Settings) -> str:
 
 @contextmanager
 def _staging(settings: Settings, source: Path | None) -> Iterator[Path]:
-    """Lock the metadata folder and yield a path in it for the new store, which starts as a copy of
-    `source`. The folder itself never moves, because it may be a mount point or a symlink.
+    """Lock the metadata folder, and yield a path inside it for the new store.
+
+    The new store starts as a copy of `source`, if given. The folder itself never moves, because it
+    may be a mount point or a symlink.
     """
     from pinfold.backends.metadata.lmdb_folder import LOCK_NAME, lock, prepare
 
@@ -373,14 +382,14 @@ def _staging(settings: Settings, source: Path | None) -> Iterator[Path]:
         if is_new:
             with suppress(PermissionError):
                 copy_owner(data.parent, data)
-        # Before locking: the reader of a locked store skips the check of its pages.
+        # Copy before locking: a reader skips the page integrity check on a locked store.
         if source is not None:
             with open_store(settings, source) as found:
                 found.backup(staging / "store")
         held = lock(data)
         try:
             yield staging / "store"
-            (data / LOCK_NAME).unlink()  # the directory recreates it as its own user
+            (data / LOCK_NAME).unlink()  # the directory recreates the lock file under its own user
         finally:
             held.forget()
     finally:
@@ -388,9 +397,9 @@ def _staging(settings: Settings, source: Path | None) -> Iterator[Path]:
 
 
 def _install(fresh: Path, data: Path) -> Path | None:
-    """Replace the data file atomically and keep its owner.
+    """Replace the data file atomically, keeping its owner.
 
-    Returns the folder that now has the previous file.
+    Return the folder that now holds the previous file, or None if there was none.
     """
     from pinfold.backends.metadata.lmdb_folder import (
         CLOSED_NAME,
@@ -404,7 +413,8 @@ def _install(fresh: Path, data: Path) -> Path | None:
         copy_owner(old if old.exists() else data, fresh / DATA_NAME)
     if old.exists():
         beside = data.absolute()
-        # Inside, if the parent is read-only or on another file system.
+        # Keep the old file next to the data folder, or inside it if the parent folder is read-only
+        # or on another file system.
         for prefix in (f"{beside}.", f"{beside}/"):
             kept = next(
                 path

@@ -1,4 +1,4 @@
-"""A command's own connection: that of the client library, one call at a time."""
+"""The connection through which a command calls the cluster, built on the client library's loop."""
 
 from __future__ import annotations
 
@@ -27,19 +27,21 @@ from pinfold.settings.sources import ConfigError
 from pinfold.transport.keys import identity_of
 
 AT_ONCE: Final = 8
-"""Groups that a command reads or writes at once; their bytes are in memory."""
+"""The number of groups that a command reads or writes concurrently. Their data is held in
+memory.
+"""
 CELL_WAIT_MS: Final = 2_000
 CLOSE_MS: Final = 500
-"""How long the end of a command may take to give back what it has."""
+"""How long a command may take on exit to release its holds and session."""
 NAMED_LEASE_MS: Final = 600_000
-"""The lease of a named session, which has to last from one command to the next."""
+"""The lease of a named session, which must last from one command to the next."""
 
 
 class Caller:
-    """See the module.
+    """A command's blocking connection to the cluster.
 
-    `session`: the name of a session to join or open, which outlives this command. Without a name
-    the command has a session of its own, which ends with it.
+    `session` is the name of a session to join or open, which outlives the command. Without a name,
+    the command has its own session, which ends with the command.
     """
 
     def __init__(self, given: Given, *, session: str = "", lease_ms: int = 0) -> None:
@@ -47,7 +49,8 @@ class Caller:
         changes: dict[str, Any] = {"session_name": session}
         if lease_ms or session:
             changes["lease_ms"] = lease_ms or NAMED_LEASE_MS
-        changes["join_session"] = True  # an engine that has this name goes on
+        # An engine that uses the same session name keeps its session.
+        changes["join_session"] = True
         key = client_key(given.config.settings.keys.file)
         identity = Peer(identity_of(token, key))
         self.config = given.config.settings.client_config(identity, token, **changes)
@@ -55,7 +58,7 @@ class Caller:
         # A command prefers a complete result to a fast one.
         if given.config.origins["client.cell_wait"] == "default":
             own = evolve(own, cell_wait_ms=min(CELL_WAIT_MS, self.config.timeout_ms))
-        if given.as_json and not LOG.handlers:  # stderr carries only JSON then
+        if given.as_json and not LOG.handlers:  # with --json, stderr must carry only JSON
             LOG.addHandler(logging.NullHandler())
         try:
             self._loop = open_loop(
@@ -77,9 +80,9 @@ class Caller:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        """End our own session; in a named one, send the releases that are still due.
+        """Close the command's own session, or send the pending releases of a named session.
 
-        The lease does the rest.
+        Anything that remains is released when the lease expires.
         """
         try:
             self._loop.close(end_session=not self.config.session_name, timeout_ms=CLOSE_MS)
@@ -89,7 +92,7 @@ class Caller:
 
     @property
     def machine(self) -> Client:
-        """To look at; it belongs to the connection's thread."""
+        """The client state machine. Only inspect it: it belongs to the connection's thread."""
         return self._loop.machine
 
     @property
@@ -101,16 +104,14 @@ class Caller:
         )
 
     def call(self, op: calls.Op, timeout_ms: int = 0) -> Any:
-        """The `value` of the `Done`.
+        """Run one operation, and return the `value` of its `Done`.
 
-        `timeout_ms` 0: the configured one. Raises CallFailed, ConnectionEnded.
+        `timeout_ms=0` selects the configured timeout. Raises CallFailed or ConnectionEnded.
         """
         return self._loop.wait(self._loop.submit(op, timeout_ms), timeout_ms).value
 
     def each(self, ops: Iterable[calls.Op]) -> Iterator[Any]:
-        """The `value` of each operation, in order. While one is waited for, the next are under
-        way.
-        """
+        """Yield each operation's value in order, with up to `IN_FLIGHT_MAX` of them in flight."""
         waiting: deque[Answer] = deque()
         try:
             for op in ops:
@@ -124,10 +125,7 @@ class Caller:
                 self._loop.abandon(answer)
 
     def all(self, ops: Iterable[calls.Op], timeout_ms: int) -> list[Any]:
-        """The `value` of each operation, or the CallFailed that it ended in.
-
-        All are under way at once.
-        """
+        """Run all operations concurrently, and return each one's value or `CallFailed`."""
         found: list[Any] = []
         for answer in [self._loop.submit(op, timeout_ms) for op in ops]:
             try:
@@ -137,16 +135,16 @@ class Caller:
         return found
 
     def do(self, body: Any, timeout_ms: int = 0) -> Any:
-        """One numbered command; its answer."""
+        """Send one exactly-once command, and return the directory's response."""
         return self.call(calls.Do(body), timeout_ms)
 
     def ask(self, query: Any, timeout_ms: int = 0) -> Any:
-        """One query (its client and token are filled in); its answer."""
+        """Send one query, and return the response. The client and token are filled in."""
         return self.call(calls.Ask(query), timeout_ms)
 
 
 def ready(fds: tuple[int, ...], wait_ms: int) -> tuple[int, ...]:
-    """Those of `fds` that can be read, after at most `wait_ms`."""
+    """Wait up to `wait_ms`, and return the readable descriptors among `fds`."""
     return tuple(select.select(fds, (), (), wait_ms / 1_000)[0])
 
 
@@ -155,5 +153,5 @@ def _interrupt(_number: int, _frame: FrameType | None) -> None:
 
 
 def refused(reason: str, detail: str = "") -> CallFailed:
-    """A refusal of the command itself, as the directory would have said it."""
+    """Return an error that the CLI detected itself, in the form of a directory's refusal."""
     return CallFailed(calls.Failed(Refusal(reason, detail), definite=True))

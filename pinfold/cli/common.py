@@ -1,7 +1,7 @@
-"""What all commands share: the global options, settings, output, and how an error is told.
+"""Code shared by all commands: global options, settings, output and error reporting.
 
-The global options may stand before a command or after it. Data goes to stdout (one JSON document
-with `--json`), everything else to stderr.
+Global options may appear before or after the command. Results go to stdout (one JSON document with
+`--json`), and everything else to stderr.
 """
 
 from __future__ import annotations
@@ -30,27 +30,25 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 @define
 class Given:
-    """What the command line has said so far, and what comes of it. The object of click's
-    context.
-    """
+    """The options parsed so far and the resulting configuration; click's context object."""
 
     flags: dict[str, str | None] = field(factory=dict)
     names: dict[str, str] = field(factory=dict)
-    """The flag that set a path, as it was written."""
+    """For each setting path, the flag that set it, as the user wrote it."""
     file: str = ""
     as_json: bool = False
     _config: Config | None = None
     cell: str = ""
 
     def say(self, path: str, text: str | None, flag: str) -> None:
-        """A flag sets the key `path`; a later one wins."""
+        """Record that `flag` sets the setting `path`. A later flag wins, and None is ignored."""
         if text is not None:
             self.flags[path] = text
             self.names[path] = flag
 
     @property
     def config(self) -> Config:
-        """Everything taken together. Raises ConfigError."""
+        """The configuration from flags, environment and file. Raises ConfigError."""
         if self._config is None:
             self._config = self._in_cell(
                 load(self.flags, os.environ, self.file, flag_names=self.names)
@@ -87,10 +85,10 @@ class Given:
         logging = self.config.settings.logging
         return make_log(process, level=logging.level, form=logging.form)
 
-    # ---- output
-
     def data(self, document: Any, lines: Callable[[], list[str]] | None = None) -> None:
-        """One result on stdout: `document` as JSON, or as `lines` for people."""
+        """Print one result on stdout: `document` as JSON with --json, otherwise `lines` if
+        given.
+        """
         if self.as_json or lines is None:
             click.echo(printable(json.dumps(plain(document), sort_keys=False, ensure_ascii=False)))
         else:
@@ -98,20 +96,21 @@ class Given:
                 click.echo(printable(line))
 
     def say_aside(self, sentence: str) -> None:
-        """Progress, for people, on stderr."""
+        """Print a progress message on stderr, unless --json is set."""
         if not self.as_json:
             click.echo(printable(sentence), err=True)
 
 
 def split(paragraphs: list[str]) -> list[str]:
-    """pinfold's own multi-line text, as lines for `Given.data`, which escapes line breaks."""
+    """Split pinfold's own multi-line text into lines for `print_result`.
+
+    Line breaks inside a line would be escaped.
+    """
     return [line for paragraph in paragraphs for line in paragraph.split("\n")]
 
 
 def plain(value: Any) -> Any:
-    """Records of the protocol as JSON: ids as people write them, enums by name, records as
-    objects.
-    """
+    """Convert a protocol value for JSON: IDs to text, enums to names, and records to objects."""
     if isinstance(value, Enum):
         return value.name
     if isinstance(value, CopyId | HoldId):
@@ -140,11 +139,8 @@ def given_of(context: click.Context) -> Given:
 pass_given = click.make_pass_decorator(Given)
 
 
-# ---- global options
-
-
 def sets(path: str, flag: str, **more: Any) -> Callable[[F], F]:
-    """An option that sets the configuration key `path`."""
+    """Return a click option that sets the setting `path`."""
     key = KEYS[path.partition(".")[0]].get(path.partition(".")[2]) if path != "stores" else None
 
     def note(context: click.Context, _parameter: click.Parameter, value: Any) -> None:
@@ -197,7 +193,7 @@ def _note_set(context: click.Context, _parameter: click.Parameter, values: tuple
 
 
 def shared(command: F) -> F:
-    """The options that every command has."""
+    """Add the global options to a command."""
     for option in (
         click.option(
             "--json",
@@ -251,17 +247,14 @@ def shared(command: F) -> F:
     return command
 
 
-# ---- parameters
-
-
 if TYPE_CHECKING:
     _ParamType = click.ParamType[Any]
 else:
-    _ParamType = click.ParamType  # older ones take no argument
+    _ParamType = click.ParamType  # not generic in older versions of click
 
 
 class _Parsed(_ParamType):
-    """A parameter made of text by a function that raises ValueError."""
+    """A click parameter type that parses text with a function that raises ValueError."""
 
     def __init__(self, name: str, parse: Callable[[str], Any], example: str) -> None:
         self.name = name
@@ -351,11 +344,8 @@ NODES = click.option(
 )
 
 
-# ---- errors
-
-
 def tell_error(given: Given | None, sentence: str, code: int, reason: str = "") -> int:
-    """One sentence on stderr (an object with `--json`); gives the exit code back."""
+    """Print a one-line error on stderr, as a JSON object with `--json`, and return `code`."""
     if given is not None and given.as_json:
         line = json.dumps(
             {"error": sentence, "reason": reason, "exit_code": code}, ensure_ascii=False
@@ -367,7 +357,7 @@ def tell_error(given: Given | None, sentence: str, code: int, reason: str = "") 
 
 
 def reason_of(error: PinfoldError) -> str:
-    """The word for programs: a refusal's reason, or the error's name."""
+    """Return the machine-readable reason: a refusal's reason, or the error's class name."""
     refusal = getattr(error, "refusal", None)
     return refusal.reason if isinstance(refusal, Refusal) else type(error).__name__
 
@@ -376,9 +366,10 @@ DOCTOR: Final = "; run `pinfold doctor` to diagnose"
 
 
 def sentence_of(given: Given, error: PinfoldError) -> str:
-    """The sentence for people.
+    """Format an error for the user.
 
-    For a deadline it says who was asked, and whether it may have happened.
+    For a timeout, the message names the endpoints and states whether the operation may have taken
+    effect.
     """
     if reason_of(error) == "DeadlineReached":
         happened = (

@@ -1,6 +1,4 @@
-"""`put`, `get`: bytes into groups and out of them. `stat`, `ls`, `locate`: what there is and
-where.
-"""
+"""Data commands: `put` and `get` transfer groups; `stat`, `ls` and `locate` inspect them."""
 
 from __future__ import annotations
 
@@ -34,8 +32,6 @@ from pinfold.core.ids import (
     group_id,
 )
 from pinfold.settings.units import about_size
-
-# ---- put
 
 
 def _range(context: click.Context, parameter: click.Parameter, text: str) -> tuple[int, int]:
@@ -154,10 +150,10 @@ def put(given: Given, /, source: BinaryIO, **options: Any) -> None:
 def _groups(
     source: BinaryIO, block_bytes: int, group_blocks: int, options: dict[str, Any]
 ) -> Iterator[tuple[Spec, list[bytes]]]:
-    """The input as specs with their blocks.
+    """Split the input into groups, and yield each group's spec and blocks.
 
-    Each group's prefix names all that came up to its end, so that equal keys mean equal bytes;
-    where the caller names the prefix, the caller answers for that.
+    A group's prefix hashes all input up to the group's end, so equal keys imply equal bytes. With
+    `--prefix`, the user is responsible for that property.
     """
     chain, root, parent, number = b"", "", None, 0
     while True:
@@ -210,7 +206,7 @@ def _groups(
 
 
 def _read_whole(source: BinaryIO, size: int) -> bytes:
-    """`size` bytes, or fewer at the end: a pipe gives what it has."""
+    """Read `size` bytes, or fewer at the end of the input. A single read of a pipe may be short."""
     parts, left = [], size
     while left:
         part = source.read(left)
@@ -219,9 +215,6 @@ def _read_whole(source: BinaryIO, size: int) -> bytes:
         parts.append(part)
         left -= len(part)
     return b"".join(parts)
-
-
-# ---- get
 
 
 @click.command()
@@ -285,7 +278,10 @@ def get(
 
 
 class Opened:
-    """The file, or stdout, which stays open. What can't be opened is a usage error."""
+    """A context manager for the output file, or for stdout, which is left open.
+
+    A file that cannot be opened is a usage error.
+    """
 
     def __init__(self, path: Path | None) -> None:
         self._path = path
@@ -307,12 +303,9 @@ class Opened:
 
 
 def described(caller: Caller, group: GroupId) -> answers.Described:
-    """The record of a group. Raises CallFailed (UnknownGroup)."""
+    """Return a group's record from the directory. Raises CallFailed (UnknownGroup)."""
     answer: answers.Described = caller.ask(commands.Describe(caller.config.client, "", group))
     return answer
-
-
-# ---- looking
 
 
 @click.command()
@@ -363,7 +356,7 @@ def _record_lines(group: GroupId, record: answers.Described) -> list[str]:
 
 
 def pages(caller: Caller, limit: int, **filters: Any) -> Iterator[answers.GroupLine]:
-    """Group lines in id order, at most `limit` of them (0: all), page by page."""
+    """Yield up to `limit` groups (0 for all) in ID order, fetching one page at a time."""
     after, left = GroupId(b""), limit or sys.maxsize
     while left > 0:
         query = commands.ListGroups(caller.config.client, "", after, min(left, 500), **filters)
@@ -397,7 +390,7 @@ def ls(given: Given, /, limit: int, **filters: Any) -> None:
 
 
 def group_line(line: answers.GroupLine) -> str:
-    """One group for people."""
+    """Format one group as a line of `pinfold ls`."""
     where = f"{line.node or '-'}/{line.tier.name if line.node else '-'}"
     holds = f"pins {line.pins} refs {line.refs}"
     what = (

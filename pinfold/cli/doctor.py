@@ -1,8 +1,8 @@
-"""What can be wrong with this machine or its settings, one sentence for each thing that was looked
-at (`pinfold doctor`).
+"""`pinfold doctor`, which diagnoses the host, settings and cluster, and `pinfold config`.
 
-Nothing is changed: stores are opened for reading, ports are bound for an instant, one question is
-asked. In a bucket, an empty object is written and deleted.
+Each check yields a one-line finding. The checks change nothing: they open stores read-only, bind
+ports only briefly, and send only status queries. In a bucket, they write and delete an empty
+object.
 """
 
 from __future__ import annotations
@@ -48,7 +48,10 @@ DISTRIBUTIONS: Final = {"zmq": "pyzmq"}
 
 @define(frozen=True)
 class Finding:
-    """`verdict` is `ok`, `warn` or `fail`."""
+    """The result of one check.
+
+    `what` names the subject, `verdict` is `ok`, `warn` or `fail`, and `sentence` is the message.
+    """
 
     what: str
     verdict: str
@@ -58,9 +61,9 @@ class Finding:
 def examine(
     load_config: Callable[[], Config], timeout_ms: int, backups: Path | None = None
 ) -> list[Finding]:
-    """Everything, in the order in which one thing rests on another.
+    """Run all checks in dependency order, and return their findings.
 
-    `backups`: where these are, if not beside the metadata.
+    `backups` is the folder of the backups; None means next to the metadata folder.
     """
     found = [_formats(), _python(), *_extras(), _clock(), _shared_memory()]
     try:
@@ -87,12 +90,10 @@ def examine(
     return [*found, *cluster, _port(settings, reachable)]
 
 
-# ---- the machine
-
-
 def _formats() -> Finding:
-    """What has to be the same in two versions that are to share a cluster, its metadata, or its
-    disks.
+    """Report the versions of the protocol, record and block file formats.
+
+    Two releases can share a cluster, its metadata or its disks only if these match.
     """
     return Finding(
         "pinfold", OK, f"{__version__}: protocol {PROTOCOL}, records {FORMAT}, block files {BLOCKS}"
@@ -150,7 +151,10 @@ def _clock() -> Finding:
 
 
 def free_bytes(path: Path) -> int:
-    """Room for us on the file system that has `path`, or will have it. Raises OSError."""
+    """Return the space available on the file system that holds, or will hold, `path`.
+
+    Raises OSError.
+    """
     while not path.exists() and path != path.parent:
         path = path.parent
     found = os.statvfs(path)
@@ -163,9 +167,6 @@ def _shared_memory() -> Finding:
     except OSError as error:
         return Finding("shm", WARN, f"/dev/shm can't be used: {error.strerror}")
     return Finding("shm", OK if free >= 2**26 else WARN, f"{about_size(free)} free in /dev/shm")
-
-
-# ---- the settings
 
 
 def _store(settings: Settings) -> Finding:
@@ -202,7 +203,7 @@ def _store(settings: Settings) -> Finding:
 
 
 def _backup(settings: Settings, where: Path) -> Finding:
-    """The newest copy of the metadata in a folder."""
+    """Report on the newest metadata backup in `folder`."""
     if settings.directory.store == "memory":
         return Finding(
             "backup", OK, "none is needed: each start rebuilds the metadata from nodes and stores"
@@ -323,8 +324,9 @@ def _disk(settings: Settings) -> Finding:
 def _cluster(
     settings: Settings, origins: Mapping[str, str], timeout_ms: int
 ) -> tuple[list[Finding], bool]:
-    """The directory, and the nodes that can't be reached from here; whether the directory
-    answers.
+    """Check the directory, and that this host can reach each node.
+
+    Return the findings, and whether the directory responded.
     """
     from pinfold.processes import probe
 
@@ -464,7 +466,7 @@ def show(given: Given, origin: bool) -> None:
 
 
 def _toml(given: Given, origin: bool) -> list[str]:
-    """TOML, the origin as a comment behind each value."""
+    """Format the settings as TOML. With `origin`, add each value's origin as a comment."""
     config = given.config
     lines, section = [], ""
     for line in config.toml(only_set=False).splitlines():

@@ -1,7 +1,7 @@
-"""The `pinfold` command line. This entry point has no dependencies; the commands need the extras.
+"""The entry point of the `pinfold` command line.
 
-`root` has the global options and maps each command to its module. `shared` has the helpers that all
-commands use.
+It has no dependencies; the commands need the optional extras. `root` has the global options and
+maps each command to its module. `common` has the helpers that all commands use.
 """
 
 from __future__ import annotations
@@ -21,15 +21,16 @@ EXTRAS: Final = {
     "xxhash": "tiers",
     "prometheus_client": "metrics",
 }
-"""Libraries by import name, and the extra that brings each; `server` brings all."""
+"""The extra that installs each library, by import name. The `server` extra includes them all."""
 
 APART: Final = {"textual": "top"}
-"""The same, of what a server does not need."""
+"""The extra that installs each library that `server` does not include."""
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run one command line (that of the process by default); the exit code
-    (docs/reference/errors.md).
+    """Run one command line, by default this process's, and return the exit code.
+
+    docs/reference/errors.md lists the exit codes.
     """
     try:
         require_linux("the command line")

@@ -40,7 +40,7 @@ RETRIES: Final = {Retry.NEVER: "no", Retry.SAME_ID: "resend", Retry.AFTER: "late
 
 
 def page() -> str:
-    """Return the page as Markdown."""
+    """Return the text of docs/reference/errors.md."""
     lines = [
         "# Errors and exit codes",
         "",

@@ -1,8 +1,8 @@
-"""`pin`, `unpin`, `ref`, `unref`: holds, which live in a session.
+"""`pin`, `unpin`, `ref` and `unref`: commands that take and release holds in a session.
 
-With `--session NAME` the session outlives the command: each command that names it renews its lease,
-and what was not released goes when the lease ends. Without it the hold lives as long as the
-command, which waits for Ctrl-C.
+With `--session NAME`, the session outlives the command. Each command that names the session renews
+its lease, and unreleased holds end when the lease expires. Without a name, a hold lasts as long as
+the command, which waits for Ctrl-C.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ LEASE = click.option(
 )
 
 LOOK_MS = 200
-"""How often a command that holds something looks whether it still does."""
+"""The interval at which a waiting command checks that it still has its hold."""
 
 
 def _taking(command: F) -> F:
@@ -100,7 +100,7 @@ def _hold(
             taken = caller.do(body)
             _tell(given, caller, taken, session)
         return
-    # In this order: signals are ProcessHost's now.
+    # Enter `ProcessHost` last, so that its signal handlers replace the connection's.
     with Caller(given, lease_ms=lease_ms) as caller, ProcessHost() as ending:
         taken = caller.do(body)
         _tell(given, caller, taken, "")
@@ -108,7 +108,8 @@ def _hold(
         while not ending.reason:
             ending.look(ready(ending.fds, LOOK_MS))
             if taken.hold not in caller.collect(lambda state: tuple(state.holds)):
-                caller.do(release(taken.hold))  # refused: tells why it has ended
+                # Releasing the lost hold raises a refusal that explains why it ended.
+                caller.do(release(taken.hold))
         caller.do(release(taken.hold), 1_000)
 
 
@@ -133,7 +134,7 @@ def _release(
         raise click.UsageError(
             "pass one hold ID, or --all to close the session and release all its holds"
         )
-    if session.startswith("client/"):  # the owner of a session without a name, as `top` shows it
+    if session.startswith("client/"):  # how `top` shows the owner of an unnamed session
         raise click.UsageError(
             f"{session} is a process (HOST:PID), not a session: stop it, and its holds expire "
             "with its lease"
@@ -145,7 +146,7 @@ def _release(
                 {"hold": released.hold, "group": released.group}, lambda: [released.group.hex()]
             )
             return
-        # The session is joined by the first command; there is nothing to say but that there is one.
+        # The first command joins the session, so send one that releases nothing.
         caller.do(commands.ReleaseRequest(""))
         closed: answers.SessionClosed = caller.call(calls.CloseSessionOp(everything=True))
     given.data({"session": session, "released": closed.released}, lambda: [str(closed.released)])

@@ -1,6 +1,6 @@
-"""`pinfold keys`: who may come to a cluster.
+"""`pinfold keys`: commands that manage access keys and the allowlist.
 
-Each command works on files, so it needs no cluster that runs.
+They work on files (and on etcd, if configured), so they need no running cluster.
 """
 
 from __future__ import annotations
@@ -51,8 +51,9 @@ ROLE = click.option(
 
 
 class _TakesKey(click.Command):
-    """One key in 64 starts with a hyphen. A leading space keeps click from parsing it as an
-    option.
+    """A command that accepts a public key as an argument.
+
+    One key in 64 starts with a hyphen. A leading space keeps click from parsing it as an option.
     """
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
@@ -110,7 +111,7 @@ def cluster(given: Given, folder: Path, nodes: tuple[str, ...]) -> None:
             path: [f"{each}#{public}" for each in values[path]]
             for path in ("client.endpoints", "node.directories")
         }
-        if values["etcd.endpoints"]:  # the addresses are those of one directory
+        if values["etcd.endpoints"]:  # the addresses are a leader and its standbys
             first, *others = addresses["client.endpoints"]
             addresses |= {"node.directories": [first], "node.standbys": others}
         write_whole(file, dump(given.config.given | addresses))
@@ -178,8 +179,9 @@ def list_(given: Given) -> None:
 
 
 def _change(given: Given, change: Callable[[dict[str, str]], dict[str, str]]) -> str:
-    """Edit the allowlist file, and the allowlist in etcd if there is one. Returns where the list
-    is.
+    """Apply `change` to the allowlist file, and to the allowlist in etcd if there is one.
+
+    Return the allowlist's location, for use in messages.
     """
     own, in_etcd = given.config.settings.keys, etcd.allowlist(given.config.settings)
     if in_etcd:

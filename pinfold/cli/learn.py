@@ -88,7 +88,7 @@ def _list() -> list[str]:
 
 
 def _task(lesson: Lesson, line: int) -> list[str]:
-    """What to break, as a difference."""
+    """Format a lesson's task: the location of the edit, and the edit as a diff."""
     path = (lessons.package() / lesson.file).resolve()
     near = path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path
     changes = [
@@ -101,7 +101,7 @@ def _task(lesson: Lesson, line: int) -> list[str]:
 
 
 def _verdict(lesson: Lesson, standing: str, seen: list[Seen], apart: bool) -> list[str]:
-    """The story of the first world, or that there is none; what the others see goes with it."""
+    """Format the first world's counterexample, or its absence, and the worlds that passed."""
     first = seen[0]
     again = f"pinfold learn {LESSONS.index(lesson)}"
     fine = [
@@ -145,7 +145,7 @@ def _verdict(lesson: Lesson, standing: str, seen: list[Seen], apart: bool) -> li
 
 
 def _check(given: Given, chosen: tuple[Lesson, ...]) -> int:
-    """Each lesson both ways."""
+    """Check that each lesson passes on the original code and fails with its bug."""
     results = []
     for lesson in chosen:
         whole, (broken, *others) = lessons.explored(lesson.worlds[0]), lessons.broken_apart(lesson)

@@ -66,6 +66,7 @@ def limits(given: Given, /, tenant: str | None, clear: bool, **changes: Any) -> 
 
 
 def by_cell(report: answers.StatusReport) -> list[tuple[str, TenantLimits]]:
+    """Return each tenant's limits with their cell's name, which is "" without cells."""
     return [
         (cell, own)
         for cell, each in getattr(report, "cells", {"": report}).items()

@@ -1,6 +1,6 @@
-"""`move`, `evict`, `replicate`, `drain`: decisions about where groups are.
+"""Placement commands: `move`, `evict`, `replicate` and `drain`.
 
-Each can wait for the end of what it has begun.
+Each command can wait for its operation to complete.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ EPOCH = click.option(
 )
 PROGRESS_MS = 10_000
 LOOK_MS = 100
-"""How often a replica is looked for: its end is no event that one could wait for."""
+"""The polling interval. A replica must be polled, because no event announces its completion."""
 
 
 @click.command()
@@ -96,7 +96,7 @@ def move(
 
 
 def _settled(caller: Caller, accepted: answers.MoveAccepted) -> str:
-    """`done`, `moving` (it still is), or why it did not happen."""
+    """Wait for a move, and return `done`, `moving` on timeout, or the reason why it failed."""
     query = commands.Await(caller.config.client, "", "settled", accepted.group, accepted.move)
     awaited: answers.Awaited = caller.ask(query)
     if awaited.outcome == "timeout":
@@ -177,9 +177,9 @@ def evict(
 def _until_done(
     given: Given, caller: Caller, query: commands.Await, progress: Callable[[answers.Awaited], str]
 ) -> str:
-    """Wait for a purge or drain and print its `progress`.
+    """Wait for a purge or drain, print its progress, and return its outcome.
 
-    Only --timeout limits the wait; the setting limits each call.
+    Only the --timeout flag limits the whole wait; the `client.timeout` setting limits each call.
     """
     step = min(caller.config.timeout_ms, PROGRESS_MS)
     until = (
@@ -277,6 +277,7 @@ def replicate(
 
 
 def _made(caller: Caller, group: GroupId, copy_id: CopyId) -> str:
+    """Poll a new replica, and return `done`, `failed`, or `copying` on timeout."""
     until = clock_ms() + caller.config.timeout_ms
     while True:
         for copy in described(caller, group).copies:
@@ -338,7 +339,10 @@ def drain(given: Given, node: str, off: bool, wait: bool) -> None:
 
 
 def _drain(caller: Caller, body: commands.Drain, until: int) -> answers.DrainAccepted:
-    """`until`: so long the node may still be on its way."""
+    """Send a drain command, retrying until `deadline_ms` if the node has not registered yet.
+
+    A deadline of 0 disables the retries.
+    """
     while True:
         try:
             accepted: answers.DrainAccepted = caller.do(body)

@@ -1,6 +1,4 @@
-"""The root of the command line: its commands, and the one place where an error becomes a sentence
-and an exit code.
-"""
+"""The root command, and the single place where errors become messages and exit codes."""
 
 from __future__ import annotations
 
@@ -34,8 +32,8 @@ MODULES: Final = {
     "verify": ("check", "simulate", "history"),
     "learn": ("learn",),
 }
-"""Each module has COMMANDS, its click commands in this order. A module is imported when one of its
-commands is wanted.
+"""The commands of each module, in the order of its `COMMANDS`. A module is imported only when one
+of its commands is needed.
 """
 
 HEADINGS: Final = {
@@ -60,7 +58,7 @@ HOMES: Final = {command: module for module, commands in MODULES.items() for comm
 
 
 class Lazy(click.Group):
-    """The commands of `HOMES`: one of them costs the import of its own module alone."""
+    """A command group that imports only the module of the requested command."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(HOMES)
@@ -81,7 +79,7 @@ class Lazy(click.Group):
         return commands[cmd_name]
 
     def sections(self, ctx: click.Context) -> dict[str, list[click.Command]]:
-        """All commands, grouped by task."""
+        """Return all commands, grouped by their heading in `pinfold --help`."""
         found: dict[str, list[click.Command]] = {}
         for name, module in HOMES.items():
             found.setdefault(HEADINGS[module], []).append(self.get_command(ctx, name))
@@ -99,11 +97,11 @@ class Lazy(click.Group):
                 )
 
     def invoke(self, ctx: click.Context) -> Any:
-        """Click itself would take a reader that has gone for a failure."""
+        """Run the command, treating a closed stdout as success. Click would report a failure."""
         try:
             return super().invoke(ctx)
         except BrokenPipeError:
-            stdout_is_gone()  # the reader has what it wanted
+            stdout_is_gone()  # the reader needs no more output
             return 0
 
 
@@ -120,7 +118,7 @@ def root(context: click.Context) -> None:
 
 
 def run(arguments: Sequence[str] | None = None) -> int:
-    """The exit code of one command line."""
+    """Run one command line, and return its exit code."""
     given = Given()
     try:
         outcome: Any = root.main(
@@ -144,13 +142,13 @@ def run(arguments: Sequence[str] | None = None) -> int:
     except (click.Abort, KeyboardInterrupt):
         return tell_error(given, "interrupted", 1)
     except (InvariantViolation, MisuseError):
-        raise  # bugs of ours keep their traceback
+        raise  # bugs in pinfold keep their traceback
     except PinfoldError as error:
         return tell_error(given, sentence_of(given, error), code_of(error), reason_of(error))
     except BrokenPipeError:
         stdout_is_gone()
         return 0
-    except OSError as error:  # a disk that is full, a file that is not ours
+    except OSError as error:  # such as a full disk or a permission error
         stdout_is_gone()
         what = (
             f"{error.filename}: {error.strerror}"

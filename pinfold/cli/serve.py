@@ -1,7 +1,4 @@
-"""`pinfold directory`, `pinfold node`: one process of a cluster.
-
-`pinfold up`: a whole one on this machine.
-"""
+"""Server commands: `directory` and `node` run one process, and `up` runs a whole local cluster."""
 
 from __future__ import annotations
 
@@ -25,11 +22,11 @@ if TYPE_CHECKING:
     from pinfold.processes.cluster import LocalCluster
 
 AGAIN_S: Final = 1.0
-"""The pause before a member that has ended by itself is started again; it doubles each time."""
+"""The delay before restarting a process that exited unexpectedly. It doubles each time."""
 AGAIN_MAX: Final = 5
-"""So many times in a row."""
+"""The maximum number of consecutive restarts of one process."""
 LASTING_S: Final = 60.0
-"""A member that has run this long is no longer counted as one that keeps ending."""
+"""A process that has run this long is no longer considered to be crash-looping."""
 
 STORE = sets(
     "stores",
@@ -264,20 +261,26 @@ def _how(document: dict[str, Any]) -> str:
 class _Life:
     began_s: float = float("-inf")
     ends: int = 0
-    """How often in a row it has ended soon."""
+    """The number of consecutive exits without a run of `STABLE_S` between them."""
     again_s: float | None = None
 
 
 @define
 class Keeper:
-    """Starts those members again that have ended by themselves. `tell`: where it says so."""
+    """A supervisor that restarts a cluster's crashed processes.
+
+    Each unexpected exit is reported to `log_error`.
+    """
 
     cluster: LocalCluster
     tell: Callable[..., None]
     _lives: dict[str, _Life] = field(factory=dict)
 
     def look(self, now_s: float) -> bool:
-        """To be called again and again; False when a member has ended too often."""
+        """Restart the exited processes whose delay has passed. Call this periodically.
+
+        Return False if a process has exited too often.
+        """
         for member in self.cluster.ended():
             life = self._lives.setdefault(member.name, _Life())
             if life.again_s is None:
@@ -300,7 +303,7 @@ class Keeper:
 
 
 def _stay(keepers: list[Keeper], ending: ProcessHost) -> int:
-    """Until asked to end, or until a member keeps ending by itself."""
+    """Supervise the processes until asked to stop (return 0) or one keeps exiting (return 1)."""
     while not ending.reason:
         readable, _, _ = select.select(ending.fds, (), (), 0.5)
         ending.look(tuple(readable))

@@ -1,6 +1,8 @@
-"""`status`: the cluster at a glance; `top`: the same, all the time.
+"""Monitoring commands.
 
-`watch`: what changes. `explain`: would this be refused, by which check, because of whom.
+- `status` summarizes the cluster once, and `top` continuously.
+- `watch` prints changes.
+- `explain` shows whether a command would be refused, by which precondition, and for whose holds.
 """
 
 from __future__ import annotations
@@ -29,15 +31,13 @@ from pinfold.processes.serving import OPEN, ProcessHost, clock_ms
 from pinfold.settings.units import about_size, about_time
 
 NODE_MS = 2_000
-"""A node that says nothing for so long is left out."""
+"""A node that does not respond within this time is left out of the statistics."""
 
 LOOK_MS = 2_000
-"""The same for the directory in `top`, which says so and goes on."""
+"""The time after which `top` reports that the directory is not responding, and tries again."""
 
 WATCHED_MAX = 10_000
-"""Groups that one look of `watch` compares."""
-
-# ---- status
+"""The maximum number of groups that one sample of `watch` compares."""
 
 
 def _status(caller: Caller, timeout_ms: int = 0) -> answers.StatusReport:
@@ -46,8 +46,9 @@ def _status(caller: Caller, timeout_ms: int = 0) -> answers.StatusReport:
 
 
 def figures(caller: Caller, report: answers.StatusReport) -> dict[str, Flat]:
-    """What each process counts, by the names of `metrics/page.py`; without the nodes that don't
-    answer soon.
+    """Return each process's counters, omitting nodes that do not respond in time.
+
+    Processes are named as in `metrics/endpoint.py`.
     """
     nodes = [line for line in report.nodes if line.alive and not line.store]
     told = caller.all(
@@ -120,7 +121,7 @@ def status(given: Given, node: str, during: int) -> None:
 
 
 def _speed_lines(rate: float | None, silent: list[NodeName], found: list[Step]) -> list[str]:
-    """The hit rate, each step where it is slowest, and what callers wait for."""
+    """Format the hit rate, each step's latency at its slowest process, and the bottleneck."""
     worst = {each.step: each for each in sorted(found, key=lambda each: each.p99_us)}
     lines = [] if rate is None else [f"hit rate {rate:.1%}"]
     lines += [f"{node} is not responding, but its lease has not expired" for node in silent]
@@ -141,7 +142,7 @@ def _speed_lines(rate: float | None, silent: list[NodeName], found: list[Step]) 
 
 
 def _unhealthy(report: answers.StatusReport, silent: list[str]) -> list[str]:
-    """The names of all parts with a problem."""
+    """Return the names of the nodes, stores and directory that have a problem."""
     names = {*silent, DIRECTORY} if report.trouble else set(silent)
     for line in report.nodes:
         names.update(symptom.subject or line.node for symptom in line.symptoms)
@@ -254,9 +255,6 @@ def _node_lines(found: requests.NodeStatus) -> list[str]:
     return lines + [f"job {job}" for job in found.jobs]
 
 
-# ---- top
-
-
 @click.command()
 @click.option(
     "--interval", default="1s", show_default=True, type=DURATION, help="Sampling interval."
@@ -295,9 +293,6 @@ def top(given: Given, interval: int, looks: int) -> None:
         from pinfold.cli.top import Top
 
         Top(look, max(interval, 100) / 1_000).run()
-
-
-# ---- watch
 
 
 @click.command()
@@ -391,9 +386,6 @@ def _change_lines(key: Any, value: Any) -> Callable[[], list[str]]:
     return lines
 
 
-# ---- explain
-
-
 @click.group()
 def explain() -> None:
     """Explain whether a command would be refused.
@@ -405,7 +397,7 @@ def explain() -> None:
 def _explain(given: Given, session: str, body: commands.Body) -> None:
     with Caller(given, session=session) as caller:
         if session:
-            # A hold's commands are judged in its session: resume it first.
+            # Commands on holds are evaluated in the hold's session, so resume that session first.
             caller.do(commands.ReleaseRequest(""))
         found: answers.Explained = caller.ask(
             commands.Explain(caller.config.client, "", session_of(caller), body)
@@ -417,7 +409,7 @@ def _explain(given: Given, session: str, body: commands.Body) -> None:
 
 
 def session_of(caller: Caller) -> Any:
-    """The session that a command would run in; 0 for one that would be opened for it."""
+    """Return the ID of the session that a command would run in, or 0 if none is open yet."""
     return caller.machine.state.session.id
 
 

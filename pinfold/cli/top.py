@@ -1,7 +1,7 @@
-"""The screen of `pinfold top`. The only module that knows textual.
+"""The dashboard of `pinfold top`. No other module imports textual.
 
-It asks `look` for a `Sight` again and again, in a thread of its own: while the directory does not
-answer, keys do.
+Samples are taken in a separate thread, so that the keyboard still works while the directory is not
+responding.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from pinfold.metrics.summary import Sight, standing_of
 from pinfold.settings.units import about_size, about_time
 
 REMEMBERED: Final = 120
-"""Looks whose hit rate is shown."""
+"""The number of samples in the hit rate sparkline."""
 BAR: Final = 12
 
 TABLES: Final = {
@@ -39,7 +39,7 @@ Rows = Iterable[tuple[str, ...]]
 
 
 class Top(App[None]):
-    """See the module."""
+    """A terminal dashboard that shows a new sample of the cluster every `interval_s` seconds."""
 
     BINDINGS: ClassVar[list[BindingType]] = [Binding("q,escape", "quit", "Quit")]
     CSS = """
@@ -75,7 +75,10 @@ class Top(App[None]):
 
     @work(thread=True)
     def ask(self) -> None:
-        """The next look begins when this one is on the screen: slow answers don't pile up."""
+        """Take a sample and display it.
+
+        The next sample is scheduled only afterwards, so that slow responses do not pile up.
+        """
         try:
             sight = self._look()
         except PinfoldError as error:
@@ -85,7 +88,7 @@ class Top(App[None]):
         self.call_later(self.set_timer, self._every_s, self.ask)
 
     def tell(self, trouble: str) -> None:
-        """What is wrong; "" for nothing."""
+        """Show a problem on the error line, or hide the line if `problem` is ""."""
         label = self.query_one("#trouble", Label)
         label.update(printable(trouble))
         label.display = bool(trouble)
@@ -127,7 +130,7 @@ class Top(App[None]):
     def _fill(self, name: str, rows: Rows) -> None:
         table = self.query_one(f"#{name}", DataTable)
         table.clear()
-        # A str would be parsed as markup.
+        # Wrap each cell in `Text`, because textual parses a plain string as markup.
         table.add_rows([Text(printable(cell)) for cell in row] for row in rows)
 
 

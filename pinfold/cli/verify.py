@@ -1,6 +1,4 @@
-"""`pinfold check`, `simulate`, `history check`: every order of events, clusters under faults, and
-what clients were told.
-"""
+"""Verification commands: `check` (model checking), `simulate` and `history check`."""
 
 from __future__ import annotations
 
@@ -188,7 +186,7 @@ def _mutants(given: Given, names: Sequence[str], jobs: int, say: Callable[..., N
 
 
 def _write(results: Sequence[explored.Checked], scenario: Path | None, itf: Path | None) -> None:
-    """The files that were asked for, of the first world that has a counterexample."""
+    """Write the first counterexample to the requested files."""
     broken = next((checked for checked in results if checked.scenario), None)
     for file, text in (
         (scenario, "" if broken is None else broken.scenario),
@@ -386,9 +384,7 @@ def _actions(text: str) -> list[object]:
 
 
 CODES: Final = {"ok": 0, "violated": 12, "unknown": 3}
-"""Exit codes by verdict, as in `pinfold check`: 12 for what no correct run can show, 3 where nobody
-can tell.
-"""
+"""Exit codes by verdict, as in `pinfold check`: 12 for a violation, and 3 if inconclusive."""
 
 
 @click.group()

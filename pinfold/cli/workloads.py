@@ -1,6 +1,4 @@
-"""`pinfold demo`, `pinfold replay`: a whole cluster under a trace, with faults or without; and the
-judgement of it.
-"""
+"""`demo`, `replay` and `soak`: commands that run a workload on a cluster and audit the result."""
 
 from __future__ import annotations
 
@@ -33,7 +31,7 @@ UNBOUNDED: Final = "unbounded"
 
 
 class _Judged:
-    """Wraps a run. Unless `passed` is set, one line on stderr tells how to repeat the same run."""
+    """A context manager that prints the command to reproduce a run, unless `passed` is set."""
 
     def __init__(self, command: list[str]) -> None:
         self.command = command
@@ -55,9 +53,7 @@ class _Judged:
 
 
 def _interrupt(_number: int, _frame: FrameType | None) -> None:
-    """SIGTERM ends a job as Ctrl-C does: everything that it has started is ended, its folder is
-    removed.
-    """
+    """Handle SIGTERM like Ctrl-C: the workload stops its processes and removes its folder."""
     raise KeyboardInterrupt
 
 
@@ -72,7 +68,7 @@ def _capacity(_context: click.Context, parameter: click.Parameter, text: str | N
 
 
 def slots_of(text: str | None, block_bytes: int, default: int | None) -> int | None:
-    """A `--capacity` in slots of one block; None: unbounded."""
+    """Convert a `--capacity` value to a number of blocks, or None if it is unbounded."""
     if text is None:
         return default
     if text == UNBOUNDED:
@@ -83,11 +79,11 @@ def slots_of(text: str | None, block_bytes: int, default: int | None) -> int | N
 
 
 MODELS: Final = {"8b": 2 * 2**20, "70b": 5 * 2**20}
-"""What 16 tokens weigh: K and V of 32 or 80 layers, 8 heads of 128 numbers of 2 bytes."""
+"""KV bytes per 16 tokens: K and V for 32 or 80 layers, 8 heads, head size 128, 2-byte values."""
 
 
 def _of_model(context: click.Context, _: click.Parameter, model: str | None) -> None:
-    """A model says how large a block is, unless that is said as well."""
+    """Default the block size to the model's. An explicit --block-bytes takes precedence."""
     if model is not None:
         context.default_map = {**(context.default_map or {}), "block_bytes": MODELS[model]}
 
@@ -148,7 +144,7 @@ def _say(sentence: str) -> None:
 
 
 def _conclude(given: Given, report: Report, page: Path | None) -> int:
-    """Tell the result; the exit code."""
+    """Print a workload's result, write the HTML report if requested, and return the exit code."""
     given.data(report.to_json(), lambda: _lines(report))
     if given.as_json:
         for line in _problems(report):
@@ -160,7 +156,7 @@ def _conclude(given: Given, report: Report, page: Path | None) -> int:
 
 
 def _lines(report: Report) -> list[str]:
-    """A short summary. `--json` has every figure."""
+    """Format a short summary of a report. `--json` prints all statistics."""
     tally = report.tally
     rows = {
         "workload": (
@@ -202,9 +198,6 @@ def _problems(report: Report) -> list[str]:
     ]
 
 
-# ---- demo
-
-
 @click.command()
 @click.option(
     "--clients",
@@ -243,7 +236,7 @@ def demo(
 
 
 def _again(options: JobOptions, *more: str) -> list[str]:
-    """The command line that does the same."""
+    """Return the command line that reproduces a run."""
     command = ["pinfold", options.job, "--seed", str(options.seed)]
     if options.trace:
         command += ["--trace", options.trace]
@@ -255,7 +248,7 @@ def _again(options: JobOptions, *more: str) -> list[str]:
 
 
 def _run(given: Given, make: Callable[[], JobRun], command: list[str], page: Path | None) -> int:
-    """Make the run (here a trace that is none is refused), then run it."""
+    """Create and run a workload, and return the exit code. Creating it rejects an invalid trace."""
     job = make()
     if job.options.faults and len(job.requests) < REQUESTS_MIN:
         raise click.UsageError(
@@ -265,9 +258,6 @@ def _run(given: Given, make: Callable[[], JobRun], command: list[str], page: Pat
         report = job.run()
         judged.passed = report.ok
         return _conclude(given, report, page)
-
-
-# ---- replay
 
 
 @click.command()
@@ -379,9 +369,6 @@ def _embedded(
     found = EmbeddedRun(job, requests, progress).run()
     found.seed = seed
     return _conclude(given, found, page)
-
-
-# ---- soak
 
 
 @click.command()
