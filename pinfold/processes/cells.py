@@ -1,4 +1,4 @@
-"""Several local clusters as the cells `c1`, `c2`, ..., for `pinfold up --cells`."""
+"""Several local clusters that run as the cells `c1`, `c2`, ..., for `pinfold up --cells`."""
 
 from __future__ import annotations
 
@@ -17,9 +17,10 @@ from pinfold.settings.sources import CONFIG_NAME, Config, dump, load
 
 
 class LocalCells:
-    """A context manager.
+    """A context manager that runs one local cluster per cell.
 
-    Each cell has its own subfolder of the data and of each shared store. All share one allowlist.
+    Each cell has its own subfolder in the data folder and in each shared store. All cells share one
+    allowlist.
     """
 
     def __init__(self, count: int, options: ClusterOptions, config: Config | None = None) -> None:
@@ -77,7 +78,7 @@ class LocalCells:
 
     @property
     def endpoint(self) -> str:
-        """The cell list."""
+        """The cell list: comma-separated `NAME=ADDRESS` entries."""
         return ",".join(
             f"{name}={address}"
             for name, cell in self.cells.items()
@@ -85,7 +86,10 @@ class LocalCells:
         )
 
     def figures(self) -> dict[str, Flat | None]:
-        """As `LocalCluster.figures`, by `directory/CELL` and `node/CELL/NAME`."""
+        """Return each process's counters, keyed by `directory/CELL` or `node/CELL/NAME`.
+
+        The value is None for a process that does not respond.
+        """
         found = {
             (name, process): flat
             for name, cell in list(self.cells.items())

@@ -1,15 +1,14 @@
-"""A whole cluster on this machine: a directory, nodes and a shared store as child processes on
-loopback.
+"""A complete cluster on this host: a directory and nodes as child processes, and a shared store.
 
-    with LocalCluster(ClusterOptions(nodes=("n1", "n2"))) as cluster:       # start() ... stop()
+    with LocalCluster(ClusterOptions(nodes=("n1", "n2"))) as cluster:  # start() ... stop()
         client = pinfold.connect(cluster.endpoint)
-        cluster.kill("n1"); cluster.restart("n1")                            # SIGKILL; same data, same endpoint
-        cluster.pause("n2"); cluster.resume("n2")                            # SIGSTOP, SIGCONT
+        cluster.kill("n1"); cluster.restart("n1")  # SIGKILL; same data, same endpoint
+        cluster.pause("n2"); cluster.resume("n2")  # SIGSTOP, SIGCONT
         cluster.kill("directory"); cluster.restart("directory")
 
-Every wait is bounded, every process is known and signalled by its own id, and none outlives the
-process that started it: each child watches a pipe whose other end the kernel closes when this
-process ends, however it ends.
+The processes listen on loopback. Every wait has a timeout, and every process is signaled by its own
+PID. No child outlives its parent: each watches a pipe whose other end the kernel closes when the
+parent exits, for whatever reason.
 """
 
 from __future__ import annotations
@@ -43,7 +42,7 @@ from pinfold.transport.keys import KeyPair, without_key
 
 ETCD: Final = "etcd"
 START_TRIES: Final = 3
-"""A port that was free may be taken before the child has it."""
+"""Attempts to start a child, because another process may take its free port before it binds."""
 IN_USE: Final = "Address already in use"
 STEP_S: Final = 0.02
 FIGURES_MS: Final = 1_000
@@ -58,12 +57,13 @@ class ClusterError(WorldError):
 
 @define(frozen=True)
 class ClusterOptions:
-    """What the cluster is made of. `values`: settings by path as a flag would say them,
-    `{"node.dram": "8MiB"}`.
+    """The composition of a local cluster.
 
-    `data` None: a temporary folder, which `stop` removes. `endpoint` "": a free port for the
-    directory. `stores`: shared stores, made inside `data`, beside those that the configuration has.
-    Times in ms.
+    - `values`: settings by path, written as in a flag: `{"node.dram": "8MiB"}`.
+    - `data`: the data folder. None selects a temporary folder, which `stop` removes.
+    - `endpoint`: the directory's address. "" selects a free port.
+    - `stores`: shared stores to create inside `data`, in addition to the configured ones.
+    - `start_ms`, `stop_ms`: how long to wait for a process to start or stop.
     """
 
     nodes: tuple[str, ...] = ("n1", "n2", "n3")
@@ -73,24 +73,24 @@ class ClusterOptions:
     store_capacity: str = "1GiB"
     endpoint: str = ""
     keys: bool = False
-    """Nobody comes without one of those in `keys_folder`."""
+    """Enable authentication, with the access keys in `keys_folder`."""
     start_ms: int = 30_000
     stop_ms: int = 30_000
     quiet: bool = True
-    """The children's logs go to files in `data`; else to our stderr."""
+    """Write the child processes' logs to files in `data` instead of this process's stderr."""
     directories: int = 1
-    """Named `directory`, `directory2`, ... More than one needs etcd: `etcd_members`, or the setting
-    `etcd.endpoints`.
+    """The number of directories, named `directory`, `directory2`, ... More than one needs etcd:
+    `etcd_members`, or the setting `etcd.endpoints`.
     """
     etcd_members: int = 0
-    """Members of a local etcd to start, named `etcd1`, `etcd2`, ..."""
+    """The number of local etcd members to start, named `etcd1`, `etcd2`, ..."""
     keys_folder: Path | None = None
-    """By default, `keys` inside `data`."""
+    """The folder of the access keys; by default `keys` inside `data`."""
 
 
 @define
 class Member:
-    """One process of the cluster, over all its lives."""
+    """One process of a local cluster. The same object is kept across restarts."""
 
     name: str
     arguments: tuple[str, ...]
@@ -99,13 +99,13 @@ class Member:
     paused: bool = False
     starts: int = 0
     said: dict[str, Any] = field(factory=dict)
-    """What it said when it was ready: endpoint, term or boot."""
+    """The contents of the process's ready file: its endpoint, and its term or boot ID."""
     process: subprocess.Popen[bytes] | None = None
     kind: str = NODE
 
     @property
     def pid(self) -> int:
-        """0 when it does not run."""
+        """The process ID, or 0 if the process is not running."""
         return self.process.pid if self.process is not None and self.process.poll() is None else 0
 
     @property
@@ -114,7 +114,7 @@ class Member:
 
     @property
     def exit_code(self) -> int | None:
-        """Of its last life; None while it runs; negative: the signal that ended it."""
+        """The exit code of the latest run: None while running, and -N if signal N ended it."""
         return self.process.poll() if self.process is not None else None
 
     @property
@@ -126,7 +126,7 @@ class Member:
         return self.folder / "run" / f"{self.name}.ready"
 
     def last_words(self) -> str:
-        """The last lines of its log."""
+        """Return the last three lines of the process's log, or "" if the log is unreadable."""
         try:
             lines = self.log_file.read_text(encoding="utf-8", errors="replace").splitlines()
         except OSError:
@@ -135,7 +135,7 @@ class Member:
 
 
 class LocalCluster:
-    """See the module. Not for several threads at once."""
+    """A directory and nodes that run as child processes on this host. Not thread-safe."""
 
     def __init__(self, options: ClusterOptions | None = None, config: Config | None = None) -> None:
         self.options = options or ClusterOptions()
@@ -168,15 +168,13 @@ class LocalCluster:
     ) -> None:
         self.stop()
 
-    # ---- looking
-
     @property
     def directory(self) -> Member:
         return self._members[DIRECTORY]
 
     @property
     def nodes(self) -> dict[str, Member]:
-        """By name, in the order of the options."""
+        """The node processes by name, in the order of `ClusterOptions.nodes`."""
         return self._of_kind(NODE)
 
     @property
@@ -185,7 +183,7 @@ class LocalCluster:
         return self._of_kind(DIRECTORY)
 
     def leader(self) -> str:
-        """The name of the directory that serves now. Waits for an election. Raises NoAnswer."""
+        """Return the name of the leading directory, waiting for an election. Raises NoAnswer."""
         counters = dict(probe.status(self.endpoint, self.options.start_ms, self._key).counters)
         addresses = {
             name: without_key(member.endpoint).partition("://")[2]
@@ -203,30 +201,28 @@ class LocalCluster:
 
     @property
     def config_file(self) -> Path:
-        """The file with which a client's command line finds this cluster:
-        `pinfold --config FILE ls`.
-        """
+        """The configuration file for command-line clients, as in `pinfold --config FILE ls`."""
         return self.data / CONFIG_NAME
 
     @property
     def keys_folder(self) -> Path:
-        """The keys of its processes, of an admin, and the list of those who may come."""
+        """The folder with the access keys of the processes and an admin, and the allowlist."""
         return self.options.keys_folder or self.data / "keys"
 
     @property
     def store_folder(self) -> Path:
-        """The directory's metadata store."""
+        """The folder of the directory's metadata store."""
         return self.data / DIRECTORY
 
     def member(self, name: str) -> Member:
         return self._members[name]
 
     def environment(self, name: str) -> dict[str, str]:
-        """The environment variables of the process called `name`."""
+        """Return the environment variables for the process called `name`."""
         return _environment()
 
     def ended(self) -> list[Member]:
-        """Members that do not run although nobody has killed or stopped them."""
+        """Return the processes that exited without being killed or terminated by this object."""
         return [
             member
             for member in self._members.values()
@@ -234,9 +230,9 @@ class LocalCluster:
         ]
 
     def figures(self) -> dict[str, Flat | None]:
-        """What each process counts, by the names of `metrics/page.py`; None: it does not answer.
+        """Return each process's counters, or None for a process that does not respond.
 
-        For any thread.
+        Processes are named as in `metrics/endpoint.py`. Any thread may call this method.
         """
         found: dict[str, Flat | None] = dict.fromkeys(
             [DIRECTORY, *(f"{NODE}/{name}" for name in self.nodes)]
@@ -252,12 +248,10 @@ class LocalCluster:
                     )
         return found
 
-    # ---- life
-
     def start(self) -> None:
-        """Start everything and wait until the directory has all nodes ready for use.
+        """Start all processes, and wait until the directory reports every node as ready.
 
-        Raises ClusterError; then nothing runs.
+        On failure, stop all processes and raise ClusterError.
         """
         try:
             self._prepare()
@@ -275,9 +269,9 @@ class LocalCluster:
             raise
 
     def stop(self) -> None:
-        """End what runs, nodes first; SIGKILL for what does not listen.
+        """Stop all processes, nodes first, and SIGKILL any that do not exit in time. Idempotent.
 
-        A temporary folder is removed, so no node writes its memory there at the end. Idempotent.
+        A temporary data folder is removed, so its nodes are killed without flushing memory to SSD.
         """
         for members in [self._of_kind(kind).values() for kind in (NODE, DIRECTORY, ETCD)]:
             for member in members:
@@ -293,14 +287,14 @@ class LocalCluster:
             shutil.rmtree(self.data, ignore_errors=True)
 
     def kill(self, name: str) -> None:
-        """SIGKILL; back when the process is gone."""
+        """Send SIGKILL to a process, and wait until it has exited."""
         member = self._running(name)
         self._signal(member, signal.SIGKILL)
         self._end(member, self.options.stop_ms)
         member.process = None
 
     def terminate(self, name: str) -> int:
-        """SIGTERM, as an operator would; its exit code."""
+        """Stop a process gracefully with SIGTERM, and return its exit code."""
         member = self._running(name)
         self._signal(member, signal.SIGCONT)
         self._signal(member, signal.SIGTERM)
@@ -310,20 +304,21 @@ class LocalCluster:
         return -1 if code is None else code
 
     def pause(self, name: str) -> None:
-        """SIGSTOP: it stands still, with all its connections open."""
+        """Suspend a process with SIGSTOP. Its connections stay open."""
         member = self._running(name)
         self._signal(member, signal.SIGSTOP)
         member.paused = True
 
     def resume(self, name: str) -> None:
-        """SIGCONT."""
+        """Resume a paused process with SIGCONT."""
         member = self._running(name)
         self._signal(member, signal.SIGCONT)
         member.paused = False
 
     def restart(self, name: str) -> Member:
-        """A new process with the same data at the same endpoint; one that still runs is ended
-        first. Waits until it serves.
+        """Restart a process with the same data and endpoint, and wait until it is ready.
+
+        A process that is still running is terminated first.
         """
         member = self.member(name)
         if member.alive:
@@ -333,16 +328,17 @@ class LocalCluster:
         return member
 
     def start_again(self, name: str) -> None:
-        """A new process for a member that has ended, with the same data at the same endpoint.
+        """Start an exited process again with the same data and endpoint.
 
-        Does not wait until it serves.
+        Unlike `restart`, this does not wait until the process is ready.
         """
         self._spawn(self.member(name))
 
     def wait_ready(self, names: Iterable[str] = (), timeout_ms: int = 0) -> None:
-        """Wait until these nodes (by default all that run) are alive and ready for use, as the
-        directory says of their present registration: an earlier process of the name may look alive
-        for as long as its lease. Raises ClusterError.
+        """Wait until the directory reports these nodes as alive and ready. Raises ClusterError.
+
+        By default, wait for all running nodes. Only a node's current registration counts, because a
+        previous process with the same name may appear alive until its lease expires.
         """
         wanted = set(names) or {member.name for member in self.nodes.values() if member.alive}
         until = time.monotonic() + (timeout_ms or self.options.start_ms) / 1_000
@@ -363,15 +359,13 @@ class LocalCluster:
             time.sleep(STEP_S)
         raise ClusterError(f"these nodes are not ready: {', '.join(sorted(missing))}")
 
-    # ---- inside
-
     def _of_kind(self, kind: str) -> dict[str, Member]:
         return {
             name: member for name, member in tuple(self._members.items()) if member.kind == kind
         }
 
     def _etcd_urls(self, source: str = "") -> tuple[str, ...]:
-        """The addresses at which the process `source` reaches the local etcd."""
+        """Return the URLs at which the process `source` reaches the local etcd."""
         return tuple(
             member.endpoint.replace("tcp", "http") for member in self._of_kind(ETCD).values()
         )
@@ -380,7 +374,10 @@ class LocalCluster:
         return [sys.executable, "-P", "-m", "pinfold"]
 
     def _is_meant(self, line: NodeLine) -> bool:
-        """Does the node itself say that it has this registration? Raises NoAnswer."""
+        """Return whether the running node has the incarnation that the directory lists.
+
+        Raises NoAnswer.
+        """
         member = self.nodes.get(line.node)
         return (
             member is not None
@@ -427,8 +424,9 @@ class LocalCluster:
             )
 
     def _write_config(self, endpoint: str) -> None:
-        """What all members and their clients share. Written whole, so that nobody reads half of
-        it.
+        """Write the configuration file that all processes and clients share.
+
+        The file is replaced atomically, so that no reader sees a partial one.
         """
         given = self.config.given | load(self.options.values).given
         given |= {
@@ -440,7 +438,8 @@ class LocalCluster:
             given.setdefault(
                 f"stores.{name}.capacity", parse_size_bytes(self.options.store_capacity)
             )
-        # One page is for all.
+        # The processes have no metrics endpoints of their own: one endpoint serves the whole
+        # cluster.
         given |= {"directory.data": self.store_folder, "directory.metrics": "", "node.metrics": ""}
         given |= {
             "keys.file": str(file_of(self.keys_folder, ADMIN)) if self.options.keys else "",
@@ -460,7 +459,7 @@ class LocalCluster:
         partial.rename(self.config_file)
 
     def _start_first(self, member: Member) -> None:
-        """Start until it has a port."""
+        """Start a process and wait until it is ready, retrying if its port was taken."""
         for attempt in range(1, START_TRIES + 1):
             try:
                 if member.process is None or attempt > 1:
@@ -509,8 +508,8 @@ class LocalCluster:
         stdin = reader if member.kind == ETCD else subprocess.DEVNULL
         log: Any = None if not self.options.quiet else member.log_file.open("ab")
         try:
-            # Its own process group: Ctrl-C is for the process at the terminal, which then ends its
-            # children in order.
+            # Use a separate process group, so that Ctrl-C reaches only the parent, which then stops
+            # its children in order.
             member.process = subprocess.Popen(
                 command,
                 stdin=stdin,
@@ -527,7 +526,10 @@ class LocalCluster:
                 log.close()
 
     def _await_up(self, member: Member) -> None:
-        """Until it has said that it serves. Raises ClusterError; then it does not run."""
+        """Wait until a process reports that it is ready.
+
+        Raises ClusterError if the process exits, or after killing it on timeout.
+        """
         until = time.monotonic() + self.options.start_ms / 1_000
         while time.monotonic() < until:
             if member.kind == ETCD and not probe.why_unreached(member.endpoint):
@@ -563,8 +565,10 @@ class LocalCluster:
             member.process.send_signal(number)
 
     def _end(self, member: Member, timeout_ms: int) -> None:
-        """Wait, then SIGKILL, then wait: a process that can't be killed is a stuck kernel, and said
-        so.
+        """Wait for a process to exit. On timeout, send SIGKILL and wait again.
+
+        Raises ClusterError if the process survives SIGKILL, which means that it is stuck in the
+        kernel.
         """
         if member.process is None:
             return
@@ -581,9 +585,10 @@ class LocalCluster:
 
 
 def _environment() -> dict[str, str]:
-    """Ours, without settings: those of the cluster are in its file.
+    """Return the environment for child processes: this process's, without `PINFOLD_*` variables.
 
-    The children import the pinfold that we are.
+    The children take their settings from the cluster's file. PYTHONPATH makes them import the same
+    pinfold as this process.
     """
     environment = {
         name: value for name, value in os.environ.items() if not name.startswith("PINFOLD_")

@@ -1,8 +1,15 @@
-"""A directory as a process: the loop of `pinfold/loops/directory.py` on an LMDB store and a ZeroMQ
-wire. The store may keep no records.
+"""The directory process: the loop of `pinfold/loops/directory.py`, with LMDB and a ZeroMQ
+transport.
 
-Ends: 0 asked to, 1 the store or the address can't be used, 2 a store that is not ours, 3 commits
-kept failing, 5 a later term has the store, or the store has gone back in time (StoreRegressed).
+With in-memory metadata, the LMDB store holds no records.
+
+Exit codes:
+
+- 0: stopped on request.
+- 1: the metadata store or the address is unusable.
+- 2: the metadata store belongs to another owner.
+- 3: commits kept failing.
+- 5: a later term owns the store, or the store was rolled back (StoreRegressed).
 """
 
 from __future__ import annotations
@@ -35,9 +42,10 @@ from pinfold.transport.zmq import ServerWire
 
 
 class DirectoryProcess:
-    """See the module.
+    """A directory server that runs in this process.
 
-    `open_store` and `make_wire` make its ports: a store of one's own, or, in tests, one that fails.
+    `open_store` and `make_wire` create its metadata store and its transport. Pass them to use a
+    custom store, or to inject failures in tests.
     """
 
     def __init__(
@@ -60,9 +68,9 @@ class DirectoryProcess:
         self._guests: Guests | None = None
 
     def run(self) -> int:
-        """Serve until asked to end; the exit code.
+        """Serve until asked to stop, and return the exit code.
 
-        A store that fails is one sentence in the log. Raises CannotBind.
+        A store failure is logged as one line, without a traceback. Raises CannotBind.
         """
         try:
             return self._run()
@@ -81,7 +89,7 @@ class DirectoryProcess:
             raise
 
         def floor() -> int:
-            """A new cluster has no history, so its IDs start small."""
+            """Return the lowest revision to use: 0 for a new cluster, whose IDs can start small."""
             return floor_at(time.time_ns()) if own.cluster or loop.store.term else 0
 
         with ProcessHost(self._parent_fd) as host:
@@ -138,7 +146,7 @@ class DirectoryProcess:
         )
 
     def _open_list(self) -> None:
-        """Our key, and who may come. Raises KeyFileError."""
+        """Load the directory's access key and allowlist, if configured. Raises KeyFileError."""
         self._key = server_key(self.settings.keys, DIRECTORY)
         if self._key is not None:
             self._guests = Guests(ListFile(list_of(self.settings.keys)))
@@ -171,7 +179,7 @@ class DirectoryProcess:
 
 
 def main(settings: Settings, log: Log, *, ready_file: str = "", parent_fd: int = -1) -> int:
-    """Run a directory to its end; the exit code."""
+    """Run a directory until it stops, and return the exit code."""
     log = log.bind(shard=settings.directory.shard)
     if settings.directory.shards > 1:
         log.warning(

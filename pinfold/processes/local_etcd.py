@@ -11,15 +11,15 @@ from pinfold.processes.probe import free_port
 from pinfold.settings.sources import ConfigError
 
 UNTIL_EOF: Final = ("sh", "-c", 'exec 3<&0; (trap "" HUP; read _ <&3; kill -9 0) & exec "$@"', "sh")
-"""Runs a command, and kills its process group when stdin closes. The caller must give it a process
-group of its own.
+"""A command prefix that runs a command, and kills its process group when stdin closes. The caller
+must start it in a separate process group.
 """
 
 
 def members(data: Path, count: int, quota_bytes: int) -> dict[str, tuple[int, tuple[str, ...]]]:
-    """The client port and command of each member, by name.
+    """Return the client port and command line of each etcd member, by name.
 
-    Ports are kept in `data`, because etcd remembers its peers.
+    The ports are saved in `data`, because etcd remembers its peers' addresses across restarts.
     """
     program, file = shutil.which("etcd"), data / "etcd-ports.json"
     if program is None:

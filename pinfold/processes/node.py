@@ -1,9 +1,13 @@
-"""A node as a process: the loop of `pinfold/loops/node.py` on its tiers, worker threads for disk
-and stores, and a ZeroMQ wire.
+"""The node process: the loop of `pinfold/loops/node.py`, with real tiers and a ZeroMQ transport.
 
-A life has a boot id that was never used before. It ends when asked to (0; asked twice, at once),
-when another process has its name (5: one that lives had it first, or it was away for longer than
-its lease), or when its tiers, device or address can't be used (1).
+Worker threads perform the I/O on disks and shared stores. Each process has a new, unique boot ID.
+
+Exit codes:
+
+- 0: stopped on request. A second signal ends the process immediately.
+- 1: a tier, the device or the address is unusable.
+- 5: another process has the node's name. Either a live process had the name first, or this node was
+  unreachable for longer than its lease.
 """
 
 from __future__ import annotations
@@ -58,19 +62,19 @@ from pinfold.transport.keys import Guests, key_of
 from pinfold.transport.zmq import ServerWire
 
 READ_AGAIN_S = 1.0
-"""Between two tries to read what could not be read at the start."""
+"""The interval between attempts to read the copies that were unreadable at startup."""
 
 
 def new_boot(name: str) -> str:
-    """An id for one life of a node's memory: never used before, and readable."""
+    """Return a unique, human-readable boot ID, which identifies one node process and its memory."""
     return f"{name}-{time.time_ns():x}-{os.urandom(8).hex()}"
 
 
 class NodeProcess:
-    """See the module.
+    """A storage node that runs in this process.
 
-    `open_disk` makes the SSD tier, `open_store` a remote store, each of its folder: yours take
-    their place.
+    `open_disk` creates the SSD tier and `open_store` a shared store, each from its folder. Pass
+    them to use custom backends.
     """
 
     def __init__(
@@ -98,7 +102,10 @@ class NodeProcess:
         self._guests = Guests()
 
     def run(self) -> int:
-        """Serve until asked to end; the exit code. Raises ConfigError, TierError, CannotBind."""
+        """Serve until asked to stop, and return the exit code.
+
+        Raises ConfigError, TierError or CannotBind.
+        """
         own = self.settings.node
         if why := why_too_large(own.dram_bytes):
             raise ConfigError(why)
@@ -136,9 +143,9 @@ class NodeProcess:
             return code or int(self._device_is_lost)
 
     def _end_without_device(self, why: str) -> None:
-        """Only another process can use it again.
+        """Begin shutting down, because only a new process can use the lost GPU again.
 
-        What is in memory alone is written down first, as at every end.
+        As in every shutdown, copies that exist only in memory are flushed to SSD first.
         """
         self.log.error(
             "device lost: exiting so that the node can be restarted",
@@ -149,7 +156,10 @@ class NodeProcess:
         self._host.reason = self._host.reason or why
 
     def _listen(self, memory: int) -> ServerWire:
-        """Raises KeyFileError, CannotBind."""
+        """Open the node's server transport. Raises KeyFileError or CannotBind.
+
+        `memory_fd` is the shared memory of the DRAM tier, or -1 if it is not shared.
+        """
         own = self.settings.node
         key = server_key(self.settings.keys, f"{NODE}:{own.name}")
         if key is None:
@@ -246,7 +256,10 @@ class NodeProcess:
         return tiers, stores
 
     def _shared(self, name: str, own: StoreSettings) -> FolderTier:
-        """A misconfigured bucket stops the node from starting; an unreachable one does not."""
+        """Open and check a shared store.
+
+        A misconfigured bucket stops the node from starting; an unreachable one does not.
+        """
         compress = own.compression != "none"
         if self._open_store is not RemoteDirectoryStore and isinstance(own.path, Path):
             if compress:
@@ -267,9 +280,9 @@ class NodeProcess:
         return store
 
     def _read_again(self, unread: list[CopyId], found: deque[Found]) -> None:
-        """Try until each can be read, or is surely no copy any more.
+        """Retry reading each copy until it is readable or is known to be invalid or gone.
 
-        In a thread of its own: a disk that fails may also hang.
+        Runs in a separate thread, because a failing disk may also hang.
         """
         ssd = self._folders[NodeName(self.settings.node.name)]
         while unread:
@@ -286,13 +299,16 @@ class NodeProcess:
             self.log.warning("storage I/O did not finish", pending=bytework.pending)
 
     def _close(self, tier: ByteTier) -> None:
-        """A worker that is still at work needs its files: the process ends with them open."""
+        """Close a tier, unless an I/O worker is still running and may need its files.
+
+        In that case the process exits with the files open.
+        """
         if not self._at_work:
             tier.close()
 
 
 def main(settings: Settings, log: Log, *, ready_file: str = "", parent_fd: int = -1) -> int:
-    """Run a node to its end; the exit code."""
+    """Run a node until it stops, and return the exit code."""
     return NodeProcess(
         settings, log.bind(node=settings.node.name), ready_file=ready_file, parent_fd=parent_fd
     ).run()

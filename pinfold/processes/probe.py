@@ -1,6 +1,4 @@
-"""Before there is a connection: a free port on loopback, and one question to one directory or node,
-without a session.
-"""
+"""Probes that need no session: single queries to a directory or node, and TCP port checks."""
 
 from __future__ import annotations
 
@@ -35,9 +33,9 @@ def ask(
     timeout_ms: int,
     key: KeyPair | None = None,
 ) -> answers.Told:
-    """A directory's answer to `question(client, token)`.
+    """Send `make_query(client, token)` to a directory, and return the response.
 
-    `key`: ours. Raises NoAnswer, CannotConnect.
+    `key` is the caller's access key. Raises NoAnswer or CannotConnect.
     """
     return _asked(endpoint, question, answers.Told, timeout_ms, key)
 
@@ -49,7 +47,10 @@ def _asked(
     timeout_ms: int,
     key: KeyPair | None,
 ) -> T:
-    """Asks again every `REPEAT_MS`. `endpoint` may be several addresses, separated by commas."""
+    """Send a query every `RESEND_MS` until a response arrives. Raises NoAnswer on timeout.
+
+    `endpoint` may be several addresses, separated by commas.
+    """
     client = Peer(identity_of(f"probe-{os.urandom(8).hex()}", key))
     until, again_ms = clock_ms() + timeout_ms, 0
     why = "timed out"
@@ -68,7 +69,7 @@ def _asked(
 
 
 def status(endpoint: str, timeout_ms: int, key: KeyPair | None = None) -> answers.StatusReport:
-    """What the directory at `endpoint` says of itself and its nodes. Raises NoAnswer."""
+    """Return a directory's status report on itself and its nodes. Raises NoAnswer."""
     told: Any = ask(endpoint, commands.Status, timeout_ms, key)
     if not isinstance(told.answer, answers.StatusReport):
         raise NoAnswer(f"{endpoint} refused the status query: {told.answer}")
@@ -76,13 +77,13 @@ def status(endpoint: str, timeout_ms: int, key: KeyPair | None = None) -> answer
 
 
 def node_status(endpoint: str, timeout_ms: int, key: KeyPair | None = None) -> requests.NodeStatus:
-    """What the node at `endpoint` says of itself. Raises NoAnswer."""
+    """Return a node's status report. Raises NoAnswer."""
     return _asked(endpoint, requests.NodeStat, requests.NodeStatus, timeout_ms, key)
 
 
 PORT_LOW: Final = 15_000
 PORT_HIGH: Final = 32_767
-"""Where Linux begins its outgoing ports by default, if this machine does not say."""
+"""The last port below Linux's default ephemeral range; used if the host's range is unknown."""
 PORT_TRIES: Final = 64
 
 
@@ -91,9 +92,9 @@ class NoPort(WorldError):
 
 
 def free_port() -> int:
-    """A TCP port at which nobody listens now.
+    """Return a loopback TCP port that is free now. Raises NoPort.
 
-    Somebody may before it is used: try again then. Raises NoPort.
+    Another process may take the port before the caller binds it; the caller should then retry.
     """
     high, chance = PORT_HIGH, random.SystemRandom()
     try:
@@ -111,10 +112,10 @@ def free_port() -> int:
 
 
 def why_unreached(endpoint: str) -> str:
-    """Why no connection to a server can be made from this machine; "" if one can."""
+    """Return the reason why this host cannot connect to a server, or "" if it can."""
     host, _, port = without_key(endpoint).removeprefix("tcp://").rpartition(":")
     if not host or not port.isdigit():
-        return ""  # it has no port
+        return ""  # not a TCP address, so there is no port to test
     try:
         socket.create_connection((host.strip("[]"), int(port)), timeout=REACH_S).close()
     except OSError as error:
@@ -123,13 +124,13 @@ def why_unreached(endpoint: str) -> str:
 
 
 def can_bind(host: str, port: int) -> bool:
-    """Whether a server could listen there now."""
+    """Return whether a server could listen on this host and port now."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.socket(family) as listener:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             listener.bind((host, port))
-            listener.listen()  # with SO_REUSEADDR two may bind, and only one may listen
+            listener.listen()  # with SO_REUSEADDR, two sockets can bind but only one can listen
         except OSError:
             return False
     return True

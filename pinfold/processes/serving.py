@@ -1,10 +1,11 @@
-"""What the processes share: the clock, signals, the parent's life, the word "ready", and how a
-process ends.
+"""Support for server processes: clock, signals, parent monitoring, readiness and shutdown.
 
-A process is a loop over `wire.poll`. Whatever should end it becomes a readable file descriptor in
-that poll: a signal (through a pipe that the interpreter writes to, because a handler must not take
-a lock that the loop may hold) and the death of the parent that started it (the far end of a pipe,
-which the kernel closes however the parent dies).
+A server process is a loop over `wire.poll`. Each reason to stop appears in that poll as a readable
+file descriptor:
+
+- A signal makes the interpreter write to a pipe. A handler must not take a lock that the loop may
+  hold.
+- The parent's exit closes the other end of a pipe. The kernel closes it however the parent dies.
 """
 
 from __future__ import annotations
@@ -37,20 +38,19 @@ _PR_SET_PDEATHSIG: Final = 1
 T = TypeVar("T")
 
 ANSWER_S: Final = 2.0
-"""A loop that does not turn for so long is not taken to be alive."""
+"""An event loop that completes no iteration for this long is reported as not alive."""
 
 
 def clock_ms() -> int:
-    """The clock of a process's machine: monotonic, milliseconds."""
+    """Return the monotonic time in milliseconds, which is the clock of the state machines."""
     return time.monotonic_ns() // 1_000_000
 
 
 class ProcessHost:
-    """This process as its loop sees it (`loops.Host`): its clock, and why it should end, if it
-    should.
+    """The `loops.Host` of a real process: provides the clock, and the reason to stop if any.
 
-    Used as a context manager around the loop; only in the main thread. A second signal ends the
-    process at once.
+    Use it as a context manager around the loop, in the main thread only. A second signal ends the
+    process immediately.
     """
 
     def __init__(self, parent_fd: int = -1) -> None:
@@ -62,8 +62,8 @@ class ProcessHost:
         self._questions: deque[tuple[Callable[[], Any], Future[Any]]] = deque()
         watched = os.environ.get("WATCHDOG_PID") in (None, str(os.getpid()))
         self._sign_ns = int(os.environ.get("WATCHDOG_USEC", "0")) * 500 if watched else 0
-        """Half of the time after which systemd takes a process without a sign of life for dead; 0:
-        nobody waits for one.
+        """The interval between watchdog pings: half of systemd's timeout, or 0 without a
+        watchdog.
         """
         self._signed_ns = 0
 
@@ -88,7 +88,7 @@ class ProcessHost:
             signal.signal(number, handler)
         os.close(self._reader)
         os.close(self._writer)
-        self._writer = -1  # `ask` may come late
+        self._writer = -1  # a late `call_in_loop` must not write to the closed descriptor
 
     @property
     def fds(self) -> tuple[int, ...]:
@@ -101,13 +101,13 @@ class ProcessHost:
         time.sleep(ms / 1_000)
 
     def asked(self) -> bool:
-        """Whether the process should end."""
+        """Return whether the process has been asked to stop."""
         return bool(self.reason)
 
     def look(self, ready: tuple[int, ...]) -> None:
-        """Take note of which of `fds` can be read.
+        """Handle the readable descriptors among `fds`: run queued calls, and detect parent exit.
 
-        Each turn of a loop comes here, so it is a sign of life.
+        Every loop iteration calls this method, so it also pings systemd's watchdog.
         """
         if self._sign_ns and time.monotonic_ns() - self._signed_ns >= self._sign_ns:
             self._signed_ns = time.monotonic_ns()
@@ -119,14 +119,16 @@ class ProcessHost:
                 question, answer = self._questions.popleft()
                 try:
                     answer.set_result(question())
-                except Exception as error:  # noqa: BLE001  it is for whoever has asked: the loop goes on
+                # Pass the error to the calling thread, and keep the loop running.
+                except Exception as error:  # noqa: BLE001
                     answer.set_exception(error)
         if self._parent_fd in ready and not self.reason:
             self.reason = "the parent process exited"
 
     def ask(self, question: Callable[[], T], timeout_s: float) -> T | None:
-        """From another thread: what `question` says in the loop's own thread; None if the loop does
-        not get to it in time.
+        """Run `function` in the loop's thread, and return its result to the calling thread.
+
+        Return None if the loop does not run the function within `timeout_s`.
         """
         answer: Future[T] = Future()
         self._questions.append((question, answer))
@@ -136,15 +138,16 @@ class ProcessHost:
         return None
 
     def _note(self, number: int, _frame: FrameType | None) -> None:
-        if self.reason.startswith("SIG"):  # asked twice: whoever asks does not want to wait
+        if self.reason.startswith("SIG"):  # a second signal ends the process immediately
             signal.signal(number, signal.SIG_DFL)
             signal.raise_signal(number)
         self.reason = signal.Signals(number).name
 
     def _be_woken_when_orphaned(self) -> None:
-        """Ask the kernel for SIGCONT at the parent's death: it wakes a stopped process, which then
-        sees the closed pipe, and does nothing to a running one. A deadly signal would be wrong: it
-        also comes when the *thread* that started us ends.
+        """Ask the kernel to send SIGCONT when the parent exits.
+
+        SIGCONT wakes a stopped process, which then sees the closed pipe, and does not affect a
+        running one. A fatal signal would be wrong: it is also sent when the parent *thread* exits.
         """
         with suppress(OSError, AttributeError):
             ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, int(signal.SIGCONT), 0, 0, 0)
@@ -153,7 +156,7 @@ class ProcessHost:
 def metrics_page(
     address: str, process: str, host: ProcessHost, flat: Callable[[], Flat]
 ) -> AbstractContextManager[Page | None]:
-    """The page of one process at `address`; "" for none. Raises CannotListen."""
+    """Open one process's metrics endpoint at `address`; "" disables it. Raises CannotListen."""
     if not address:
         return nullcontext()
     from pinfold.metrics.endpoint import Page
@@ -164,11 +167,11 @@ def metrics_page(
 OPEN: Final = (
     "authentication is off: anyone who can reach this address can read, delete and forge data"
 )
-"""What a process says that listens beyond its machine."""
+"""The warning of a process that listens beyond loopback without authentication."""
 
 
 def is_beyond_loopback(bind: str) -> bool:
-    """Whether others than processes of this machine reach a server there."""
+    """Return whether other hosts can reach a server that binds this address."""
     host = bind.removeprefix("tcp://").rpartition(":")[0]
     return bind.startswith("tcp://") and not (
         host.startswith("127.") or host in ("localhost", "[::1]")
@@ -176,7 +179,7 @@ def is_beyond_loopback(bind: str) -> bool:
 
 
 def tell_supervisor(word: str) -> None:
-    """To systemd, if it has started us and wants to hear (`Type=notify`)."""
+    """Send a notification to systemd, if it runs this process with `Type=notify`."""
     where = os.environ.get("NOTIFY_SOCKET", "")
     if where:
         with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as ours:
@@ -186,7 +189,10 @@ def tell_supervisor(word: str) -> None:
 
 
 def announce(what: dict[str, Any], ready_file: str = "") -> None:
-    """Say on stdout, and in a file that appears whole, that this process serves."""
+    """Report that this process is ready: on stdout, to systemd, and in `ready_file` if given.
+
+    The file is created atomically.
+    """
     line = json.dumps(what, sort_keys=True)
     if ready_file:
         path = Path(ready_file)
@@ -202,8 +208,9 @@ def announce(what: dict[str, Any], ready_file: str = "") -> None:
 
 
 def take_all_descriptors() -> None:
-    """Each connection needs a file descriptor, and the usual limit is far below the one that we may
-    set for ourselves.
+    """Raise the soft limit on open files to the hard limit.
+
+    Each connection needs a file descriptor, and the usual soft limit is far below the hard one.
     """
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     with suppress(ValueError, OSError):
@@ -211,11 +218,12 @@ def take_all_descriptors() -> None:
 
 
 def guarded(log: Log, serve: Callable[[], int]) -> int:
-    """Run a process; what the world does to it is one sentence and an exit code. A bug keeps its
-    traceback.
+    """Run a server, and return its exit code.
 
-    Its loop makes no cycles, and has millions of objects that live long: looking through them would
-    only stop it for a while.
+    A `WorldError` is logged as one line and mapped to an exit code. A bug keeps its traceback.
+
+    The garbage collector is disabled. The loop creates no reference cycles, and scanning its
+    millions of long-lived objects would only stall it.
     """
     take_all_descriptors()
     gc.disable()
@@ -227,7 +235,7 @@ def guarded(log: Log, serve: Callable[[], int]) -> int:
     except KeyboardInterrupt:
         return 0
     finally:
-        gc.freeze()  # the interpreter looks once more at its end
+        gc.freeze()  # otherwise the interpreter scans all objects once more at exit
 
 
 def exit_code_of(error: BaseException) -> int:
@@ -235,8 +243,9 @@ def exit_code_of(error: BaseException) -> int:
 
 
 def stdout_is_gone() -> None:
-    """Leave stdout alone from now on: its reader has gone, and the interpreter would complain at
-    its end.
+    """Redirect stdout to /dev/null after its reader has gone.
+
+    Otherwise the interpreter reports an error when it flushes stdout at exit.
     """
     with suppress(OSError):
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

@@ -47,16 +47,17 @@ from pinfold.transport.zmq import ServerWire
 
 POLL_S: Final = 0.1
 STUCK_S: Final = 60.0
-"""A leader whose loop has not turned for this long resigns."""
+"""A leader whose loop completes no iteration for this long resigns."""
 IDLE_LEASES: Final = 5
-"""Node leases of silence after which a leader without live nodes resigns. It cannot tell isolation
-from an idle cluster.
+"""The number of node leases without input after which a leader without live nodes resigns.
+
+The leader cannot distinguish a network partition from an idle cluster.
 """
 FATAL: Final = (StoreCopied, StoreDamaged, StoreForeign, StoreVersion, ConfigError)
 
 
 class ElectedDirectory:
-    """See the module.
+    """A directory process that stands by until it is elected leader through etcd.
 
     The election, replication and the allowlist each have a thread, so that none delays another.
     """
@@ -139,7 +140,10 @@ class ElectedDirectory:
             stop.set()
 
     def _lead(self, store: EtcdStore) -> int | None:
-        """Serve until deposed. Returns an exit code if the process is to end."""
+        """Serve as leader until superseded.
+
+        Return the exit code if the process is to stop, or None if it is to stand by again.
+        """
         settings, own = self.settings, self.settings.directory
         cluster = own.cluster or store.identity.store_id
         guests = None if self._key is None else Guests(lambda: self._allowlist.roles)
@@ -173,10 +177,12 @@ class ElectedDirectory:
                 self._is_warm, self._store, self._loop = False, None, None
 
     def _serve(self, loop: DirectoryLoop) -> int:
-        """Return an exit code, or raise the reason to step down."""
-        inputs, patience_ms = -1, 0.0  # the first turn sets the patience, even without an input
+        """Run the loop, and return its exit code or raise the reason to step down."""
+        # The first iteration sets the idle budget, even without input.
+        inputs, patience_ms = -1, 0.0
         while (code := loop.turn()) is None:
-            # A stall is not silence.
+            # Cap the elapsed time, so that a stall of this process does not count as time without
+            # input.
             patience_ms -= min(TURN_MS_MAX, 1_000 * (clock_s() - self._turned_s))
             self._pulse()
             if not self._election.leading:
@@ -210,14 +216,12 @@ class ElectedDirectory:
         if self._fatal is not None:
             raise self._fatal
 
-    # ---- background work
-
     def _repeat(self, work: Callable[[], None], pause_s: float, stop: Event) -> Thread:
         def run() -> None:
             while not stop.is_set():
                 try:
                     work()
-                except Exception as error:  # noqa: BLE001  the main thread raises it
+                except Exception as error:  # noqa: BLE001  # the main thread raises the fatal ones
                     is_misconfigured = isinstance(error, StoreDenied) and not self._announced
                     if (
                         is_misconfigured
@@ -237,12 +241,14 @@ class ElectedDirectory:
         self.log.sparse("etcd", "cannot synchronize with etcd; retrying", reason=reason)
 
     def _campaign(self) -> None:
+        """Take one election step, as a candidate only if the store is warm and the loop runs."""
         is_fit = self._is_warm and clock_s() - self._turned_s < STUCK_S
         self._election.step(
             candidate=is_fit, lag_ms=round(1_000 * (clock_s() - self._synced_s)) if is_fit else None
         )
 
     def _follow(self) -> None:
+        """Bring the standby's copy of the records up to date with etcd."""
         begun, data = clock_s(), self.settings.directory.data
         try:
             self._store = self._store or etcd.open_store(
@@ -266,6 +272,7 @@ class ElectedDirectory:
         self._is_warm, self._synced_s = self._has_keys and begun >= self._eligible_s, begun
 
     def _share_keys(self) -> None:
+        """Refresh the allowlist from etcd, and merge in any changes to the local file."""
         if self._file is not None:
             self._allowlist.read()
             if self._file.file.exists() and (edited := self._file()) is not None:
@@ -275,14 +282,13 @@ class ElectedDirectory:
             self._unmerged, self._has_keys = None, True
 
     def _measure(self) -> None:
+        """Record etcd's database size and quota for the metrics."""
         with suppress(StoreDenied):
             status = self._etcd.call("Status")
             self._usage = {
                 "etcd.bytes.used": status.size,
                 "etcd.bytes.quota": status.quota or self.settings.etcd.quota_bytes,
             }
-
-    # ---- metrics
 
     def _figures(self) -> dict[str, int]:
         own, is_leader = self._election.name, self._loop is not None
