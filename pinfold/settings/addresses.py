@@ -1,4 +1,6 @@
-"""Addresses as people type them (`host:7400`, `:7400`, `TCP://Host:7400/`), and their checks."""
+"""Validation and normalization of user-typed addresses: `host:7400`, `:7400`,
+`TCP://Host:7400/`.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,7 @@ PATHS: Final = frozenset(
     + ["node.directories", "node.standbys", "client.endpoints"]
 )
 CELL: Final = re.compile(r"([A-Za-z0-9][A-Za-z0-9_-]{0,62})\s*=(?!\s*(@|[\w-]*\s*=))")
-"""The start of an entry in a cell list."""
+"""The `NAME=` prefix of an entry in a cell list."""
 _ADDRESS: Final = re.compile(
     r"(?:([A-Za-z]+)://)?(\[[0-9a-fA-F:]+\]|[\w.*-]{0,253})(?::([0-9]{1,5}))?/?(#.*)?"
 )
@@ -32,10 +34,10 @@ def expected(path: str) -> str:
 
 
 def canonical(text: str, path: str = "client.endpoints") -> str:
-    """The form that the setting `path` is used in.
+    """Return the canonical form of an address for the setting `path`.
 
-    As in Go, an empty host means every interface for a listener and this host otherwise. Raises
-    Unclear.
+    As in Go, an empty host means every interface for a listener, and this host otherwise. Raises
+    `ParseError`.
     """
     text, is_page, listens = (
         text.strip(),

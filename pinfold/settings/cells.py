@@ -1,6 +1,6 @@
-"""The cell list: `NAME=ADDRESS` entries, or `@FILE` with such entries.
+"""Parsing of a cell list: `NAME=ADDRESS` entries, or `@FILE` with such entries.
 
-A name repeats for each standby.
+A cell's name is repeated for each of its standby directories.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ def names_cells(entries: Iterable[str]) -> bool:
 
 
 def read_cells(endpoints: str | Iterable[str]) -> Cells:
-    """Raises ValueError."""
+    """Parse a cell list, reading its file if it is given as `@FILE`. Raises ValueError."""
     entries = entries_of(endpoints)
     if len(entries) == 1 and entries[0].startswith("@"):
         try:
@@ -59,7 +59,7 @@ def read_cells(endpoints: str | Iterable[str]) -> Cells:
 
 
 def choose(cells: Iterable[str], name: str) -> str:
-    """The listed cell of this name, which is case-insensitive. Raises ValueError."""
+    """Return the listed cell that matches `name`, ignoring case. Raises ValueError."""
     if (found := str(name).strip().lower()) not in cells:
         raise ValueError(f"unknown cell {name!r}: the cell list has {', '.join(cells)}")
     return found

@@ -12,7 +12,7 @@ from itertools import pairwise
 def field_docs(kind: type) -> dict[str, str]:
     """Return the docstring of each field or enum member that has one, as a single line.
 
-    Empty if the source is unavailable.
+    The result is empty if the source code is unavailable.
     """
     try:
         (definition,) = ast.parse(inspect.getsource(kind)).body

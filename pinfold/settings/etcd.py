@@ -1,4 +1,4 @@
-"""Validates the `[etcd]` settings, and opens what they name."""
+"""Validation of the `[etcd]` settings, and access to the store and allowlist in etcd."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 def connect(settings: Settings) -> Etcd:
-    """A client for the keys of the configured shard. Raises ConfigError."""
+    """Return an etcd client for the configured shard's key prefix. Raises ConfigError."""
     from pinfold.backends.metadata.etcd_client import Etcd
 
     own = settings.etcd
@@ -57,7 +57,7 @@ def connect(settings: Settings) -> Etcd:
 
 
 def open_store(settings: Settings, etcd: Etcd, **options: Any) -> EtcdStore:
-    """The directory's store. `options` are passed to `EtcdStore`."""
+    """Open the directory's metadata store in etcd, passing `options` to `EtcdStore`."""
     from pinfold.backends.metadata.etcd import EtcdStore
 
     own = settings.directory
@@ -75,7 +75,7 @@ def open_store(settings: Settings, etcd: Etcd, **options: Any) -> EtcdStore:
 
 
 def allowlist(settings: Settings) -> SharedAllowlist | None:
-    """The allowlist in etcd, or None if etcd is not configured or no directory has seeded it."""
+    """Return the allowlist in etcd, or None if etcd is not configured or has no allowlist yet."""
     if not settings.etcd.endpoints:
         return None
     from pinfold.backends.metadata.etcd_allowlist import SharedAllowlist

@@ -1,5 +1,6 @@
-"""Files that operators edit: read as editors save them, and replaced without changing who can read
-them.
+"""Reading and replacing files that operators edit.
+
+Reads accept the encodings and line endings of common editors. Writes preserve access permissions.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ def read_text(file: Path) -> str:
 
 
 def read_toml(file: Path) -> dict[str, Any]:
-    """As `read_text`.
+    """Parse a TOML file. Raises OSError or ValueError.
 
     A syntax error quotes its line in ASCII, which reveals curly quotes and non-breaking spaces.
     """
@@ -53,9 +54,9 @@ def copy_owner(source: Path, target: Path) -> None:
 
 
 def replace_text(file: Path, text: str) -> None:
-    """Write atomically and durably, through a symlink, keeping owner, mode and ACL.
+    """Replace a file atomically and durably, following symlinks and keeping owner, mode and ACL.
 
-    A new file is private; if root creates it, it belongs to the owner of its folder. Raises
+    A new file gets mode 0600. If root creates it, it belongs to the owner of its folder. Raises
     OSError.
     """
     file = Path(os.path.realpath(file))

@@ -9,8 +9,9 @@ from pathlib import Path
 
 @cache
 def host_label() -> str:
-    """The start of the kernel's boot ID, which containers on one host share although their host
-    names differ.
+    """Return a label for this host: the first characters of the kernel's boot ID.
+
+    Containers on one host share the boot ID, although their host names differ.
     """
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_text()[:8]

@@ -1,11 +1,12 @@
-"""Keys as files: a process's own key, and the directory's list of those who may come.
+"""Access key files and the directory's allowlist file.
 
-    FOLDER/directory.key, node-n1.key, client-team-a.key, admin.key     role, public and secret half; for its owner's eyes alone
-    FOLDER/allowed                                                       lines of KEY ROLE
+- `FOLDER/directory.key`, `node-n1.key`, `client-team-a.key`, `admin.key`: a role, a public key and
+  a secret key. Only the file's owner should be able to read it.
+- `FOLDER/allowed`: the allowlist, with one `KEY ROLE` entry per line.
 
-The list is a file, and not in the metadata store: the first key must get in before there is anybody
-to let it in, and a backup that is restored must not let in again who was turned out. The directory
-reads it again whenever it has changed.
+The allowlist is kept outside the metadata store for two reasons: the first key must be added before
+any admin can connect, and restoring a backup must not reinstate revoked keys. The directory reloads
+the file whenever it changes.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from pinfold.transport.keys import DIRECTORY, KeyPair, raw_of
 VARIABLE: Final = "PINFOLD_KEYS_FILE"
 LIST_NAME: Final = "allowed"
 KEYS_MAX: Final = 10_000
-"""On one list: nodes hear it as one message."""
+"""The maximum size of an allowlist, which nodes receive in a single message."""
 
 
 class KeyFileError(WorldError):
@@ -40,14 +41,14 @@ class KeyFileError(WorldError):
 
 @define(frozen=True)
 class OwnKey:
-    """What is in a key's file."""
+    """The contents of an access key file."""
 
     role: str
     pair: KeyPair
 
 
 def read_key(file: Path) -> OwnKey:
-    """Raises KeyFileError."""
+    """Read and validate an access key file. Raises KeyFileError."""
     try:
         if file.stat().st_mode & 0o007:
             raise KeyFileError(f"the key {file} is world-readable: run chmod 600 {file}")
@@ -65,9 +66,9 @@ def read_key(file: Path) -> OwnKey:
 
 
 def write_key(file: Path, role: str, pair: KeyPair) -> None:
-    """A new file.
+    """Create an access key file.
 
-    Raises KeyFileError if there is one already: a key that is in use must not be lost.
+    Raises KeyFileError if the file exists, so that a key in use is never overwritten.
     """
     text = (
         f'# Keep secret: grants the role {role}.\nrole = "{role}"\npublic = "{pair.public}"\n'
@@ -90,7 +91,10 @@ def write_key(file: Path, role: str, pair: KeyPair) -> None:
 
 
 def server_key(settings: KeySettings, role: str) -> KeyPair | None:
-    """The key of this process, which is `role`; None: it has none. Raises KeyFileError."""
+    """Return this server's key pair, or None if no key is configured.
+
+    Raises KeyFileError if the key is unusable or does not have `role`.
+    """
     if not settings.file:
         return None
     own = read_key(Path(settings.file).expanduser())
@@ -102,28 +106,28 @@ def server_key(settings: KeySettings, role: str) -> KeyPair | None:
 
 
 def client_key(file: str | Path = "") -> KeyPair | None:
-    """That of whoever connects: in `file`, or in the one that the variable names.
+    """Return the key pair in `file`, or else in the file that PINFOLD_KEYS_FILE names.
 
-    Raises KeyFileError.
+    Return None if neither is set. Raises KeyFileError.
     """
     file = file or os.environ.get(VARIABLE, "")
     return read_key(Path(file).expanduser()).pair if file else None
 
 
 def file_of(folder: Path, name: str) -> Path:
-    """Where the key of a role is, or one that was given a name."""
+    """Return the path of the key file for a role or a custom key name."""
     return folder / f"{name.replace(':', '-')}.key"
 
 
 def make_key(folder: Path, role: str, name: str = "") -> Path:
-    """A new key in a file of its own, and on the list beside it, unless it is a directory's.
+    """Create a key file in `folder`, and add the key to that folder's allowlist.
 
-    Raises KeyFileError.
+    A directory's key is not added. Raises KeyFileError.
     """
     from pinfold.transport.sockets import new_key
 
     file, pair, listed = file_of(folder, name or role), new_key(), folder / LIST_NAME
-    read_list(listed)  # create no key that cannot be listed
+    read_list(listed)  # fail before creating the key if the allowlist is invalid
     write_key(file, role, pair)
     if role != DIRECTORY:
         with editing(listed) as roles:
@@ -132,8 +136,9 @@ def make_key(folder: Path, role: str, name: str = "") -> Path:
 
 
 def make_keys(folder: Path, nodes: Iterable[str]) -> KeyPair:
-    """See that each process of a cluster with these nodes has a key there, and an admin: this is
-    his. Raises KeyFileError.
+    """Create any missing keys for the directory, the nodes and an admin.
+
+    Return the admin's key pair. Raises KeyFileError.
     """
     for role in (DIRECTORY, ADMIN, *(f"{NODE}:{name}" for name in nodes)):
         if not file_of(folder, role).exists():
@@ -141,13 +146,8 @@ def make_keys(folder: Path, nodes: Iterable[str]) -> KeyPair:
     return read_key(file_of(folder, ADMIN)).pair
 
 
-# ---- the list
-
-
 def list_of(settings: KeySettings) -> Path:
-    """Where the list is: beside the directory's key, if nothing else is said. Raises
-    KeyFileError.
-    """
+    """Return the allowlist's path, by default next to the directory's key. Raises KeyFileError."""
     if settings.list:
         return Path(settings.list).expanduser()
     if not settings.file:
@@ -159,7 +159,7 @@ def list_of(settings: KeySettings) -> Path:
 
 
 def read_list(file: Path) -> dict[str, str]:
-    """The role of each key; none if there is no file. Raises KeyFileError."""
+    """Return the role of each listed key. A missing file is empty. Raises KeyFileError."""
     roles: dict[str, str] = {}
     try:
         lines = read_text(file).splitlines()
@@ -192,9 +192,9 @@ def read_list(file: Path) -> dict[str, str]:
 
 @contextmanager
 def editing(file: Path) -> Iterator[dict[str, str]]:
-    """Yield the roles and write back the changes.
+    """Yield the allowlist's roles for editing, then write back the changes.
 
-    Commands take turns, so that none undoes another's revocation.
+    A lock serializes concurrent commands, so that none undoes another's revocation.
     """
     folder = os.open(file.resolve().parent, os.O_RDONLY)
     try:
@@ -207,9 +207,9 @@ def editing(file: Path) -> Iterator[dict[str, str]]:
 
 
 def write_list(file: Path, roles: Mapping[str, str]) -> None:
-    """Keep comments and line order.
+    """Write the allowlist, keeping the existing comments and line order.
 
-    A removed key takes the comment on its own line with it. Raises KeyFileError.
+    Removing a key also removes the comment on its line. Raises KeyFileError.
     """
     if len(roles) > KEYS_MAX:
         raise KeyFileError(f"{file} would have {len(roles)} keys; the limit is {KEYS_MAX}")
@@ -225,7 +225,7 @@ def write_list(file: Path, roles: Mapping[str, str]) -> None:
 
 
 def write_whole(file: Path, text: str) -> None:
-    """All of it at once, so that nobody reads a half. Raises KeyFileError."""
+    """Replace a file atomically, so that readers never see a partial one. Raises KeyFileError."""
     try:
         replace_text(file, text)
     except OSError as error:
@@ -233,16 +233,17 @@ def write_whole(file: Path, text: str) -> None:
 
 
 class ListFile:
-    """The list as the directory reads it, again when the file has changed."""
+    """A loader that rereads the directory's allowlist file after each change."""
 
     def __init__(self, file: Path) -> None:
         self.file = file
         self._seen: tuple[int, ...] | None = None
 
     def __call__(self) -> dict[str, str] | None:
-        """None: it has not changed.
+        """Return the role of each key, or None if the file has not changed.
 
-        Raises KeyFileError, once, if it can't be read: then the last one counts.
+        Raises KeyFileError once if the file becomes unreadable. The last version then stays in
+        effect.
         """
         stamp = self._stamp()
         if stamp == self._seen:
@@ -259,4 +260,5 @@ class ListFile:
             found = self.file.stat()
         except OSError:
             return ()
-        return found.st_ino, found.st_ctime_ns, found.st_size  # ctime: also after chown or chmod
+        # The ctime also changes on chown and chmod.
+        return found.st_ino, found.st_ctime_ns, found.st_size

@@ -1,5 +1,6 @@
-"""The memory limit of this process's cgroup (a container's limit, or systemd's MemoryMax), which
-/proc/meminfo ignores.
+"""The memory limit of this process's cgroup, which /proc/meminfo ignores.
+
+A container's limit and systemd's MemoryMax are both cgroup limits.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ OVERHEAD_BYTES: Final = 128 * 2**20
 
 
 def cgroup_limit() -> int | None:
-    """The lowest limit of the cgroup and its ancestors, in v2 or v1.
+    """Return the lowest memory limit of the cgroup (v1 or v2) and its ancestors, or None if unset.
 
     A container may see its own cgroup as the root.
     """
@@ -29,7 +30,8 @@ def cgroup_limit() -> int | None:
                 Path(path.lstrip("/")),
             )
             for group in (own, *own.parents):
-                with suppress(OSError, ValueError):  # another controller, or "max"
+                # Not the memory controller, or no limit ("max").
+                with suppress(OSError, ValueError):
                     limits.append(
                         int((ROOT / "sys/fs/cgroup" / controllers / group / name).read_text())
                     )
@@ -37,13 +39,16 @@ def cgroup_limit() -> int | None:
 
 
 def why_too_large(dram_bytes: int, nodes: int = 1) -> str:
-    """Why the kernel would kill these nodes, or "" if they fit."""
+    """Return an error message if these nodes would exceed the cgroup's memory limit, else "".
+
+    The kernel would kill such nodes.
+    """
     limit, needed = cgroup_limit(), nodes * (dram_bytes + OVERHEAD_BYTES)
     if limit is None or needed <= limit or not dram_bytes:
         return ""
-    what = f"{nodes} x node.dram ({about_size(dram_bytes)}) plus overhead is {about_size(needed)}".removeprefix(
-        "1 x "
-    )
+    what = (
+        f"{nodes} x node.dram ({about_size(dram_bytes)}) plus overhead is {about_size(needed)}"
+    ).removeprefix("1 x ")
     return (
         f"{what}, above the cgroup memory limit of {about_size(limit)}: lower --dram or raise the "
         "limit"

@@ -10,9 +10,9 @@
     |-- etcd         EtcdSettings
     `-- stores       any number of StoreSettings, by name
 
-`keys_of` derives settings from the state machines' configuration classes, whose field docstrings
-are the descriptions. In code the unit is in the name (`node_lease_ms`); in files it is in the value
-(`directory.node_lease = "3s"`).
+`build_section_schema` derives settings from the state machines' configuration classes, whose field
+docstrings are the descriptions. In code the unit is in the name (`node_lease_ms`); in files it is
+in the value (`directory.node_lease = "3s"`).
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ METRICS_HELP: Final = "HOST:PORT for /metrics, /livez and /readyz; disabled by d
 
 
 class Kind(Enum):
-    """How a value is written, and what it becomes."""
+    """The type of a setting, which determines how its value is parsed and formatted."""
 
     TEXT = "a string"
     PATH = "a path"
@@ -63,9 +63,10 @@ class Kind(Enum):
 
 @define(frozen=True)
 class Key:
-    """One key of one section.
+    """The definition of one setting.
 
-    `low` and `high` bound counts, milliseconds or bytes. `field`: the name in the code.
+    `low` and `high` are inclusive bounds on a count, milliseconds or bytes. `field` is the
+    setting's attribute name in code.
     """
 
     section: str
@@ -80,9 +81,9 @@ class Key:
 
     @property
     def help(self) -> str:
-        """The description.
+        """The setting's description.
 
-        For a state machine's setting it is the field's docstring, read from the source on first
+        For a state machine's setting, this is the field's docstring, read from the source on first
         use.
         """
         return self._help or field_docs(LIMITS[self.section]).get(self.field, "").removesuffix(".")
@@ -93,7 +94,7 @@ class Key:
 
     @property
     def variable(self) -> str:
-        """The name of its environment variable."""
+        """The name of the setting's environment variable."""
         return f"PINFOLD_{self.section}_{self.name}".upper()
 
 
@@ -106,25 +107,21 @@ def _key(
     high: int = 0,
     choices: tuple[str, ...] = (),
 ) -> Any:
+    """Declare an attrs field that is a setting. `high=0` selects the default upper bound."""
     high = high or (BYTES_MAX if kind is Kind.SIZE else MANY)
     declared = {"kind": kind, "low": low, "high": high, "choices": choices, "help": help}
     return field(default=default, metadata={"pinfold": declared})
 
 
-# ---- the sections
-
-
 @define(frozen=True)
 class BlockSettings:
     bytes: int = _key(Kind.SIZE, 2 * 2**20, "block size used by `pinfold put`", low=1, high=2**26)
-    """The default holds 16 tokens of a model with 32 layers and 8 K/V heads of 128 numbers of 2
-    bytes.
-    """
+    """The default holds 16 tokens at 32 layers, 8 KV heads, head size 128 and 2-byte values."""
 
 
 @define(frozen=True)
 class DirectorySettings:
-    """The process around the directory machine."""
+    """Settings of the directory process, as opposed to those of its state machine."""
 
     bind: str = _key(
         Kind.TEXT, "tcp://127.0.0.1:7400", "listen address; port 0 chooses a free port"
@@ -187,7 +184,7 @@ class DirectorySettings:
 
 @define(frozen=True)
 class NodeSettings:
-    """The process around the node machine."""
+    """Settings of the node process, as opposed to those of its state machine."""
 
     name: str = _key(Kind.TEXT, "", "node name; required, and unique in the cluster")
     bind: str = _key(Kind.TEXT, "tcp://127.0.0.1:0", "listen address; port 0 chooses a free port")
@@ -324,7 +321,7 @@ class LoggingSettings:
 
 @define(frozen=True)
 class KeySettings:
-    """`keys.py` reads what they name."""
+    """The access key, allowlist and encryption settings. `keys.py` reads the files."""
 
     file: str = _key(
         Kind.TEXT,
@@ -343,7 +340,7 @@ class KeySettings:
 
 @define(frozen=True)
 class StoreSettings:
-    """A shared store: a folder or bucket that all nodes share."""
+    """Settings of a shared store: a folder or bucket that all nodes can access."""
 
     path: Path | str = _key(
         Kind.PATH, Path(), "folder that all nodes share, or `s3://BUCKET/PREFIX`"
@@ -365,9 +362,9 @@ class StoreSettings:
 
 @define(frozen=True)
 class Settings:
-    """All of it, as the processes use it.
+    """The complete, validated configuration that processes use.
 
-    `stores`: by name, in the order in which they were declared.
+    `stores` is keyed by name, in the order of declaration.
     """
 
     blocks: BlockSettings
@@ -383,7 +380,7 @@ class Settings:
     etcd: EtcdSettings = EtcdSettings()
 
     def directory_config(self) -> DirectoryConfig:
-        """The directory machine's configuration; store capacities in slots."""
+        """Return the directory state machine's configuration, with store capacities in slots."""
         stores = tuple(
             StoreSpec(NodeName(name), store.capacity_bytes // SLOT_BYTES, store.overflow)
             for name, store in self.stores.items()
@@ -392,13 +389,13 @@ class Settings:
         return DirectoryConfig(stores=stores, quotas=quotas, **self.directory_limits)
 
     def node_config(self, address: Peer) -> NodeConfig:
-        """The node machine's, for a node that others reach at `address`.
+        """Return the state machine's configuration for a node that peers reach at `address`.
 
-        The fastest tier first: for a client in another process, that is shared DRAM, and HBM is
-        extra capacity below it.
+        Tiers are ordered fastest first. For a client in another process, shared DRAM is fastest,
+        and HBM is extra capacity below it.
 
-        It has no `owners`: the process watches no other process, so nobody would end the guards of
-        one that has died.
+        `owners` is empty: a node process does not monitor other processes, so it could not release
+        the guards of one that died.
         """
         node = self.node
         rooms = tuple(
@@ -430,14 +427,19 @@ class Settings:
         return NodeConfig(NodeName(node.name), address, directories, rooms, stores, **limits)
 
     def directory_loop(self) -> directory_loop.Limits:
+        """Return the limits of the directory's event loop."""
         own = self.directory
         return directory_loop.Limits(own.inbox_max, own.batch_max, own.restarts_max)
 
     def node_loop(self) -> node_loop.Limits:
+        """Return the limits of the node's event loop."""
         return node_loop.Limits(self.node.stop_limit_ms, self.node.ephemeral)
 
     def client_config(self, client: Peer, boot: str, **changes: Any) -> ClientConfig:
-        """The client machine's; `changes` win (a session's name, a lease)."""
+        """Return the client state machine's configuration.
+
+        `overrides`, such as a session name or a lease, take precedence over the settings.
+        """
         directories = tuple(Peer(endpoint) for endpoint in self.client.endpoints)
         values = {
             "client": client,
@@ -455,7 +457,10 @@ def wire_limits(own: DirectorySettings | NodeSettings) -> Limits:
 
 
 def quotas_of(texts: tuple[str, ...], shards: int = 1) -> tuple[tuple[str, int], ...]:
-    """In slots, for one of so many shards. Raises ValueError with a sentence."""
+    """Parse `TENANT=SIZE` entries into each tenant's quota per shard, in slots.
+
+    Raises ValueError with a user-facing message.
+    """
     found: dict[str, int] = {}
     for text in texts:
         tenant, _, size = (part.strip() for part in text.rpartition("="))
@@ -473,9 +478,10 @@ GROUP_BYTES: Final = 512 * 2**20
 
 
 def largest_group(told_bytes: int, rooms: tuple[TierRoom, ...]) -> int:
-    """In slots: what was told, or what costs a node a sixteenth of its room as reserve.
+    """Return the maximum group size in slots.
 
-    A single tier needs no reserve.
+    If `configured_bytes` is 0, choose the size whose reserve costs the node a sixteenth of its
+    capacity. A node with a single tier needs no reserve.
     """
     slots = [room.slots for room in rooms]
     if told_bytes:
@@ -483,8 +489,6 @@ def largest_group(told_bytes: int, rooms: tuple[TierRoom, ...]) -> int:
     share = max(8, sum(slots) // 16) if len(slots) > 1 else slots[0]
     return min(GROUP_BYTES // SLOT_BYTES, max(slots), share)
 
-
-# ---- keys
 
 SECTIONS: Final[dict[str, type]] = {
     "blocks": BlockSettings,
@@ -501,8 +505,8 @@ LIMITS: Final[dict[str, type]] = {
     "node": NodeConfig,
     "client": ClientConfig,
 }
-"""The machines' own configuration, of which every field is a key, but for those that the process
-fills in.
+"""The state machines' configuration classes. Each field is a setting, except for `PROCESS_FIELDS`,
+which the process fills in.
 """
 
 FILLED_IN: Final = frozenset(
@@ -542,7 +546,7 @@ ZERO_MEANS_SOMETHING: Final = frozenset(
 )
 
 CHOICES: Final[dict[str, Collection[str]]] = {
-    "eviction": EVICTION,  # itself: a policy of one's own may join it later
+    "eviction": EVICTION,  # the registry itself, not a copy: custom policies may be added later
     "placement": PLACEMENT,
     "degradation": tuple(each.name.lower() for each in Degradation),
 }
@@ -552,7 +556,7 @@ HIGHEST: Final[dict[str, int]] = {"high": 1_000, "low": 1_000, "session_lease_ms
 
 
 def plain_name(name: str) -> str:
-    """A key's name: a field's without its unit."""
+    """Return a setting's name: its field name without the unit."""
     return name.replace("_ms", "").removesuffix("_bytes") if name != "bytes" else name
 
 
@@ -586,7 +590,7 @@ def _limit(section: str, attribute: Any) -> Key:
 
 
 def keys_of(section: str) -> dict[str, Key]:
-    """Every key of a section, by name."""
+    """Return the definition of every setting in a section, by name."""
     keys = [_declared(section, attribute) for attribute in attrs.fields(SECTIONS[section])]
     limits = LIMITS.get(section)
     if limits is not None:

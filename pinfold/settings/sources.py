@@ -1,22 +1,23 @@
-"""Where settings come from: flags, then `PINFOLD_*` variables, then a TOML file, then the defaults;
-and who said what.
+"""Loading of settings, with the origin of each value.
+
+Flags take precedence, then `PINFOLD_*` variables, then a TOML file, then the defaults.
 
     config = load(flags={"client.timeout": "1s"}, environment=os.environ, file="pinfold.toml")
     config.settings.directory.bind
-    config.rows()                     # every key with its value and its origin, for
-                                      `pinfold config show --origin`
+    config.list_settings()  # values and origins, for `pinfold config show --origin`
 
-    [directory]                       # the file: one table for each section of
-                                      `settings/__init__.py`
+The file has one table for each section in `schema.py`:
+
+    [directory]
     bind = "tcp://127.0.0.1:7400"
     node_lease = "3s"
     [stores.shared]
     path = "/mnt/kv"
     capacity = "10GiB"
 
-A key's variable is `PINFOLD_<SECTION>_<KEY>`; `PINFOLD_STORES` and the flag say
-`name=path,capacity`, several apart by `;`. An unknown name is refused, and the refusal names the
-nearest known one: a misspelt setting must not be ignored in silence.
+A setting's variable is `PINFOLD_<SECTION>_<NAME>`. `PINFOLD_STORES` and the `--store` flag take
+`name=path,capacity` entries, separated by `;`. An unknown name is an error that suggests the
+closest known one, so that a misspelled setting is never silently ignored.
 """
 
 from __future__ import annotations
@@ -70,12 +71,13 @@ OTHER_VARIABLES: Final = frozenset({FILE_VARIABLE, STORES_VARIABLE, "PINFOLD_TRA
 SERVICE_LINK: Final = re.compile(
     r".*_(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT(_\d+_(TCP|UDP|SCTP)(_\w+)?)?)"
 )
-"""What Kubernetes puts into every container for a service whose name begins with `pinfold`: not
-meant for us.
+"""Variables that Kubernetes injects into every container, which are not settings.
+
+They start with `PINFOLD_` if a service's name begins with `pinfold`.
 """
 
 NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,127}")
-"""Nodes and stores: they become parts of file names, flags and log lines."""
+"""A valid node or store name. Names become parts of file names, flags and log lines."""
 TEXT_MAX: Final = 4_096
 FLAGS: Final = {
     "true": True,
@@ -100,7 +102,7 @@ class ConfigError(PinfoldError):
 
 @define(frozen=True)
 class Row:
-    """One key as it ended up: its value as text, and who said so."""
+    """One setting's path, its effective value as text, and the origin of that value."""
 
     key: str
     value: str
@@ -111,42 +113,40 @@ class Row:
 class Config:
     settings: Settings
     values: dict[str, Any]
-    """By path, `section.key`, in schema order."""
+    """Each setting's value by path (`section.name`), in schema order."""
     origins: dict[str, str]
-    """By path: `default`, `PINFOLD_...`, a flag, or `FILE: [section]`."""
+    """Each value's origin by path: `default`, a `PINFOLD_*` variable, a flag, or a file."""
 
     def rows(self) -> list[Row]:
-        """Every key, in schema order, stores last."""
+        """Return every setting in schema order, with the shared stores last."""
         rows = []
         for path, value in self.values.items():
             rows.append(Row(path, show(key_at(path), value), self.origins[path]))
         return rows
 
     def toml(self, *, only_set: bool = True) -> str:
-        """As a file that `load` reads to the same values; without those that are defaults
-        anyway.
+        """Return TOML from which `load` reads the same values.
+
+        With `only_set`, omit the settings that were not set explicitly.
         """
         return dump(self.given if only_set else self.values)
 
     @property
     def given(self) -> dict[str, Any]:
-        """The values that somebody has set."""
+        """The values that were set by a flag, a variable or the file."""
         return {
             path: value for path, value in self.values.items() if self.origins[path] != "default"
         }
 
 
-# ---- one value
-
-
 def key_at(path: str) -> Key:
-    """The key that a path of `Config.values` names."""
+    """Return the definition of the setting at a path of `Config.values`."""
     section, _, name = path.rpartition(".")
     return STORE_KEYS[name] if section.startswith("stores.") else KEYS[section][name]
 
 
 def show(key: Key, value: Any) -> str:
-    """A value as one would write it."""
+    """Format a setting's value as a user would write it."""
     if key.kind is Kind.DURATION:
         return show_duration(value)
     if key.kind is Kind.SIZE:
@@ -173,7 +173,7 @@ def _expected(key: Key) -> str:
 
 
 def _text_to_plain(key: Key, text: str) -> Any:
-    """What a flag or variable says, as a file would have said it. Raises ValueError."""
+    """Convert the text of a flag or variable to the equivalent TOML value. Raises ValueError."""
     text = text.removeprefix("\ufeff").strip()
     if key.kind is Kind.COUNT:
         return int(text.replace("_", ""))
@@ -185,7 +185,7 @@ def _text_to_plain(key: Key, text: str) -> Any:
 
 
 def _plain_to_value(key: Key, plain: Any) -> Any:
-    """Raises ValueError, perhaps with a sentence."""
+    """Convert a TOML value to the setting's type. Raises ValueError, possibly without a message."""
     kind, plain = key.kind, _text_to_plain(key, plain) if isinstance(plain, str) else plain
     if kind in (Kind.DURATION, Kind.SIZE) and type(plain) in (str, int, float):
         return (parse_duration_ms if kind is Kind.DURATION else parse_size_bytes)(str(plain))
@@ -212,16 +212,14 @@ def _text(key: Key, text: str) -> str:
 
 
 def name_of(text: str) -> str:
-    """The name of a setting or section, typed in any case, with spaces around it or hyphens in
-    it.
-    """
+    """Normalize a setting or section name: ignore case and outer spaces, and read `-` as `_`."""
     return text.strip().lower().replace("-", "_")
 
 
 def read(key: Key, plain: Any, where: str, *, text: bool = True) -> Any:
-    """The checked value of what `where` says for `key`, as text or as a TOML value.
+    """Parse and validate a setting's value, given as text or as a TOML value.
 
-    Raises ConfigError.
+    Raises ConfigError, whose message names `origin` as the source of the value.
     """
     try:
         value = _plain_to_value(key, str(plain) if text else plain)
@@ -248,20 +246,15 @@ def _quote(plain: Any) -> str:
 
 
 def unknown(where: str, what: str, name: str, known: Iterable[str]) -> ConfigError:
-    """A refusal of a name, with the nearest known one."""
+    """Return the error for an unknown name, with the closest known name as a suggestion."""
     names = list(known)
     near = difflib.get_close_matches(name, names, 1, 0.5)
     hint = f"; did you mean {near[0]!r}?" if near else f"; choose one of {', '.join(names)}"
     return ConfigError(f"{where}: unknown {what} {name!r}{hint}")
 
 
-# ---- the sources
-
-
 class _Gathered:
-    """Values and origins; a source that is asked later does not replace what an earlier one has
-    said.
-    """
+    """The values and origins collected so far. The first source to set a value wins."""
 
     def __init__(self) -> None:
         self.values: dict[str, Any] = {}
@@ -388,10 +381,12 @@ def load(
     *,
     flag_names: Mapping[str, str] | None = None,
 ) -> Config:
-    """Gather, check, build. `flags`: by path, as text; None is not given. `file` "" or None: that
-    of PINFOLD_CONFIG, if any.
+    """Load and validate the configuration from flags, the environment and a file.
 
-    Raises ConfigError: one sentence, exit code 2.
+    `flags` maps setting paths to text; None means that the flag was not given. If `file` is "" or
+    None, use the file that PINFOLD_CONFIG names, if any.
+
+    Raises ConfigError (exit code 2) with a one-line message.
     """
     gathered = _Gathered()
     environment = environment or {}
@@ -416,8 +411,6 @@ def load(
     return Config(_build(values, list(gathered.stores)), values, origins)
 
 
-# ---- what must fit together
-
 _RISING: Final = (
     *WATERMARKS,
     ("directory.session_lease_min", "directory.session_lease_max"),
@@ -425,7 +418,7 @@ _RISING: Final = (
     ("node.heartbeat", "directory.node_lease"),
     ("client.backoff", "client.backoff_max"),
 )
-"""The first must be less than the second."""
+"""Pairs of settings in which the first must be less than the second."""
 
 
 def _check(values: Mapping[str, Any], origins: Mapping[str, str]) -> None:
@@ -478,7 +471,10 @@ def _build(values: Mapping[str, Any], stores: list[str]) -> Settings:
 
 
 def dump(values: Mapping[str, Any]) -> str:
-    """Values by path as TOML. A JSON string is a TOML string, as long as it has no surrogates."""
+    """Format values, keyed by setting path, as TOML.
+
+    Strings are quoted as JSON, which is valid TOML unless they contain surrogates.
+    """
     lines: list[str] = []
     last = ""
     sections = list(dict.fromkeys(path.rpartition(".")[0] for path in values))

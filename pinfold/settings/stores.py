@@ -1,4 +1,4 @@
-"""Validates the location of a shared store, and opens it."""
+"""Parsing of a shared store's location, and opening of the store."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 def location(text: str) -> Path | str:
-    """A folder as a path, or a bucket as a canonical URL. Raises ValueError."""
+    """Return a folder as a path, or a bucket as a canonical URL. Raises ValueError."""
     if not re.match(r"(?i)s3:|[a-z][a-z0-9+]*://", text):
         return Path(os.path.expanduser(text))
     match = re.fullmatch(r"(?ai)s3://([\w.-]{3,255}(/(?!\.\.?(/|$))[\w.=+@:-]+)*)/*", text)
@@ -29,7 +29,7 @@ def location(text: str) -> Path | str:
 
 
 def open_shared(where: Path | str, *, compress: bool = False) -> SharedStore:
-    """Raises TierError."""
+    """Open the shared store in a folder or an S3 bucket. Raises TierError."""
     if not str(where).startswith("s3://"):
         from pinfold.backends.tiers.remote import RemoteDirectoryStore
 

@@ -1,7 +1,7 @@
-"""Durations and sizes in Kubernetes, Go and everyday spellings: `1h30m`, `5 min`, `4Gi`, `3.84TB`,
-`129e6`.
+"""Parsing and formatting of durations and sizes.
 
-A duration is an `int` of milliseconds and a size an `int` of bytes. Letter case does not matter.
+Kubernetes, Go and everyday spellings are accepted: `1h30m`, `5 min`, `4Gi`, `3.84TB`, `129e6`. A
+duration is an `int` of milliseconds and a size an `int` of bytes. Letter case does not matter.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ DURATIONS: Final[dict[str, int]] = {
     "h": 3_600_000,
     "d": 86_400_000,
 }
-"""Unit to milliseconds."""
+"""Milliseconds per duration unit."""
 
 SIZES: Final[dict[str, int]] = {
     "B": 1,
@@ -35,14 +35,14 @@ SIZES: Final[dict[str, int]] = {
     "PiB": 2**50,
     "EiB": 2**60,
 }
-"""Unit to bytes."""
+"""Bytes per size unit."""
 
 DURATION_HINT: Final = 'a duration such as "200ms", "1s" or "5m"'
 SIZE_HINT: Final = 'a size such as "4KiB", "64MiB" or "1GB"'
 
 BARE_BYTES_MIN: Final = 10**6
-"""A number without a unit is bytes, as in Kubernetes. A smaller one is refused, because `64`
-probably means 64 GiB.
+"""The smallest size accepted without a unit, which means bytes, as in Kubernetes. Smaller numbers
+are refused, because `64` probably means 64 GiB.
 """
 
 _TERM: Final = re.compile(r"(\d+(?:_\d+)*(?:\.\d*)?|\.\d+)(e[+-]?\d\d?)?\s*([a-zµμ]*)\s*")
@@ -69,8 +69,9 @@ _MS: Final[dict[str, int | Fraction]] = {
 
 
 class Unclear(ValueError):
-    """A value that cannot be read, and the `cause` alone for callers that word the rest
-    themselves.
+    """A value cannot be parsed.
+
+    `cause` holds only the reason, for callers that write their own message.
     """
 
     def __init__(self, text: str, expected: str, cause: str = "") -> None:
@@ -94,7 +95,7 @@ def _terms(text: str, units: Collection[str], hint: str) -> list[tuple[Fraction,
 
 
 def parse_duration_ms(text: str) -> int:
-    """Milliseconds. Raises ValueError with a sentence."""
+    """Parse a duration into milliseconds. Raises ValueError with a user-facing message."""
     terms = _terms(text, _MS, DURATION_HINT)
     if any(not unit and (number or len(terms) > 1) for number, unit in terms):
         raise Unclear(text, DURATION_HINT, "the unit is missing")
@@ -111,9 +112,9 @@ def parse_duration_ms(text: str) -> int:
 
 
 def parse_size_bytes(text: str) -> int:
-    """Bytes, rounded down.
+    """Parse a size into bytes, rounding down.
 
-    `G` and `GB` are 10^9, `Gi` and `GiB` 2^30. Raises ValueError with a sentence.
+    `G` and `GB` are 10^9, `Gi` and `GiB` 2^30. Raises ValueError with a user-facing message.
     """
     (number, unit), *more = _terms(text, _BYTES, SIZE_HINT)
     size = number * _BYTES[unit]
@@ -127,7 +128,7 @@ def parse_size_bytes(text: str) -> int:
 
 
 def parse_rate(text: str) -> int:
-    """Bytes per second, from a size with an optional `/s`. Raises ValueError."""
+    """Parse a size with an optional `/s` into bytes per second. Raises ValueError."""
     amount = re.sub(r"(?i)\s*(/\s*s(ec)?|ps)$", "", text.strip())
     if re.search("[KMGTkmgt]b$", amount):
         raise Unclear(
@@ -137,7 +138,7 @@ def parse_rate(text: str) -> int:
 
 
 def show_duration(ms: int) -> str:
-    """The largest unit that divides it: `1500` is `1500ms`, `60000` is `1m`."""
+    """Format a duration in the largest unit that divides it: `1500ms` for 1500, `1m` for 60000."""
     for unit in ("d", "h", "m", "s"):
         if ms and ms % DURATIONS[unit] == 0:
             return f"{ms // DURATIONS[unit]}{unit}"
@@ -145,7 +146,7 @@ def show_duration(ms: int) -> str:
 
 
 def about_size(size: float) -> str:
-    """For people: `34254848` is `32.7MiB`."""
+    """Format a size rounded for display: `32.7MiB` for 34254848."""
     for unit in ("B", "KiB", "MiB", "GiB", "TiB"):
         if size < 1_024:
             return f"{size:.1f}{unit}".replace(".0", "")
@@ -154,7 +155,7 @@ def about_size(size: float) -> str:
 
 
 def about_time(us: float) -> str:
-    """For people: `1234` is `1.2ms`."""
+    """Format microseconds rounded for display: `1.23ms` for 1234."""
     for unit, size in (("us", 1_000), ("ms", 1_000)):
         if us < size:
             return f"{us:.3g}{unit}"
@@ -163,7 +164,9 @@ def about_time(us: float) -> str:
 
 
 def show_size(size: int) -> str:
-    """The largest binary unit that divides it: `4096` is `4KiB`, `1000` is `1000B`."""
+    """Format a size in the largest binary unit that divides it: `4KiB` for 4096, `1000B` for
+    1000.
+    """
     for unit in ("EiB", "PiB", "TiB", "GiB", "MiB", "KiB"):
         if size and size % SIZES[unit] == 0:
             return f"{size // SIZES[unit]}{unit}"
