@@ -31,20 +31,23 @@ from pinfold.settings.units import parse_duration_ms, parse_size_bytes
 
 T = TypeVar("T")
 LOOKUP_MS: Final = 1_000
-"""A request waits no longer for the word whether something is there."""
+"""The longest time that a request waits for a cache lookup."""
 LOCATE_AT_ONCE: Final = 4_096
 PARENTS_MAX: Final = 131_072
-"""Links remembered between a lookup and the store that follows it."""
+"""The maximum number of parent links remembered between a lookup and the following store."""
 EVICT_AT_ONCE: Final = 100
 MEET_S: Final = 300.0
-"""A connection that is not used for twice as long is closed."""
+"""The minimum interval between warm-ups of the connection to one node. A connection that is idle
+for twice as long is closed.
+"""
 SWITCH_S: Final = 0.0005
-"""So soon the engine's own threads hand over Python's lock, if ours want it. With Python's 5 ms,
-each message takes as long beside a scheduler that never waits, and a store of 28 chunks half a
-second instead of a tenth.
+"""The GIL switch interval, which bounds how long pinfold's threads wait for the engine's.
+
+With Python's default of 5 ms and a busy scheduler, each message takes 5 ms, and storing 28 chunks
+takes 0.5 s instead of 0.1 s.
 """
 GONE: Final = frozenset({"UnknownGroup", "AlreadyEvicting"})
-"""Why a group can't be evicted that is gone already."""
+"""Refusal reasons of an eviction that mean that the group is already gone or being evicted."""
 NO_RESPONSE: Final = frozenset({"DeadlineReached", "Unreachable"})
 MISCONFIGURED: Final = frozenset({"TooLarge", "Forbidden", "BadRequest"})
 WARN_S: Final = 60.0
@@ -89,15 +92,15 @@ class Chunks:
         self._tier = Tier[tier.upper()]
         self._keep_bytes = parse_size_bytes(keep)
         self._met: dict[str, float] = {}
-        """Nodes that were greeted lately, and when."""
+        """When each node's connection was last warmed up, by address."""
         self._cache = connect(endpoint, timeout_ms=parse_duration_ms(timeout), home=str(cell))
         self._threads = ThreadPoolExecutor(threads, "pinfold")
         self._lock = Lock()  # guards the attributes below
         self._parents: OrderedDict[GroupId, GroupId] = OrderedDict()
         self._kept: dict[str, int] = {}
-        """Bytes that are held for each request that has not ended."""
+        """The bytes pinned for each active request."""
         self._over: set[str] = set()
-        """Requests that have ended, and whose holds may still be there."""
+        """Finished requests whose pins may not have been released yet."""
         self._counts: Counter[str] = Counter()
         self._spent_us: Counter[str] = Counter()
 
@@ -105,9 +108,8 @@ class Chunks:
         """Run `work` in a transfer thread, so that the engine's threads do not block."""
         return self._threads.submit(work, *given)
 
-    # ---- is it there?
-
     def begin(self, request: str) -> None:
+        """Register a request, so that `find` pins its chunks until `end`."""
         with self._lock:
             self._kept.setdefault(request, 0)
 
@@ -116,29 +118,31 @@ class Chunks:
     ) -> list[bool]:
         """Return which chunks are readable.
 
-        For a request that has begun, they stay pinned until its `end`, within the limit `keep`.
-        `size_bytes` is their total size.
+        If `request` was passed to `begin`, the chunks stay pinned until `end`, within the limit
+        `keep`. `size_bytes` is their total size.
 
         The chunks are one request's chain, and `store` links them in this order. Pass `chain=False`
-        if `use` reports it.
+        if the caller reports the chain through `use` instead.
         """
         with self._lock:
             holds = (
                 request in self._kept and sum(self._kept.values()) + size_bytes <= self._keep_bytes
             )
             if holds:
-                self._kept[request] += size_bytes or 1  # chunks of unknown size are held, too
+                # Count at least one byte, so that `end` releases chunks of unknown size.
+                self._kept[request] += size_bytes or 1
         with self._timed("lookup"):
             found = self._look_up(groups, request if holds else "", chain=chain)
         with self._lock:
-            if holds and request in self._kept:  # what is not there needs no room
+            if holds and request in self._kept:  # missing chunks do not count against the pin limit
                 self._kept[request] -= size_bytes * found.count(False) // max(1, len(found))
         self._count("hit" if there else "miss" for there in found)
         return found
 
     def use(self, chain: Sequence[Key]) -> list[bool]:
-        """Refresh a request's whole chain, including what the engine has in its own cache, and
-        return which chunks are there.
+        """Mark a request's whole chain as used, and return which chunks are readable.
+
+        The chain includes the chunks that the engine has in its own cache.
         """
         return self._look_up(chain, "", chain=True)
 
@@ -153,7 +157,7 @@ class Chunks:
                 self._parents.popitem(last=False)
 
     def _look_up(self, groups: Sequence[Key], request: str, *, chain: bool) -> list[bool]:
-        """One lookup, which pins the chunks if a `request` is given."""
+        """Return which chunks are readable, and pin them if a `request` is given."""
         ids = list(map(id_of, groups))
         if chain:
             self.link(ids)
@@ -167,7 +171,7 @@ class Chunks:
             return [False] * len(groups)
         finally:
             if request and request not in self._kept:
-                self.submit(self._let_go, request)  # it has ended meanwhile
+                self.submit(self._let_go, request)  # the request ended during the lookup
         self._health.note(routes)
         self._meet(filter(None, routes))
         return [route is not None for route in routes]
@@ -189,25 +193,29 @@ class Chunks:
         return [group in found for group in groups]
 
     def _meet(self, routes: Iterable[Route]) -> None:
-        """Greet the nodes from which something will be loaded.
+        """Connect in advance to the nodes from which chunks will be loaded.
 
-        A node on this machine hands over its memory then, and that takes longer than the first load
-        out of it.
+        A node on this host passes its shared memory during the handshake, which takes longer than
+        the first load from that memory.
         """
         now = monotonic()
         self._met = {address: at for address, at in self._met.items() if now - at < MEET_S}
         for address in {route.address for route in routes if route.address} - self._met.keys():
             self._met[address] = now
-            self.submit(self._cache.stat, address)  # one that is away has no need to be met
+            # Ignore the result: an unreachable node needs no warm-up.
+            self.submit(self._cache.stat, address)
 
     def end(self, request: str) -> None:
+        """Finish a request, and release its pins in the background."""
         with self._lock:
             held = self._kept.pop(request, 0)
         if held:
             self.submit(self._let_go, request)
 
     def _let_go(self, request: str) -> None:
-        """If nobody hears it now, it is said again when the next request ends."""
+        """Release a finished request's pins. A failed release is retried when the next request
+        ends.
+        """
         with self._lock:
             self._over.add(request)
             over = sorted(self._over)
@@ -219,8 +227,6 @@ class Chunks:
                 return
             with self._lock:
                 self._over.discard(each)
-
-    # ---- bytes: which of the chunks are where they should be
 
     def store(self, chunks: Iterable[tuple[Key, Sequence[Any]]]) -> list[bool]:
         """Store chunks, and return which are in the cache now.
@@ -242,14 +248,17 @@ class Chunks:
             else "existed"
             for each in done
         ]
-        # The same tokens in another batch differ in their last bits: what is there is as good.
+        # The same tokens computed in another batch differ in their low-order bits, so the existing
+        # chunk is equally valid.
         outcomes = ["existed" if outcome == "ManifestMismatch" else outcome for outcome in outcomes]
         self._count(outcomes)
         return [outcome in ("stored", "existed") for outcome in outcomes]
 
     def store_missing(self, chunks: Sequence[tuple[Key, Sequence[Any]]]) -> list[bool]:
-        """Like `store`, but one lookup first saves reading and checksumming the chunks that are
-        already cached.
+        """Store only the chunks that are not cached yet, and return which are in the cache now.
+
+        Unlike `store`, this makes one lookup first, to avoid reading and checksumming cached
+        chunks.
         """
         present = self.peek([group_id(key) for key, _ in chunks]) or [False] * len(chunks)
         self._count(["existed"] * sum(present))
@@ -261,7 +270,7 @@ class Chunks:
     def load(self, chunks: Iterable[tuple[Key, Any]]) -> list[bool]:
         """Load each chunk into a buffer or a list of buffers, and return which were verified.
 
-        No write follows the return.
+        No buffer is written after this method returns.
         """
         with self._timed("load"):
             done = self._cache.get_into_many(
@@ -286,14 +295,12 @@ class Chunks:
             ]
         return gone
 
-    # ---- what is told
-
     def _count(self, outcomes: Iterable[str]) -> None:
         with self._lock:
             self._counts.update(outcomes)
 
     def take_counts(self) -> Counter[str]:
-        """Chunks by outcome since the last call. A refusal counts under its reason."""
+        """Return and reset the chunk counts by outcome. A refusal counts under its reason."""
         with self._lock:
             counts, self._counts = self._counts, Counter()
         return counts
@@ -306,7 +313,7 @@ class Chunks:
             self._spent_us[work] += (monotonic_ns() - begun) // 1_000
 
     def take_times_us(self) -> Counter[str]:
-        """Total time of lookups, stores and loads since the last call."""
+        """Return and reset the total time spent in lookups, stores and loads."""
         with self._lock:
             spent, self._spent_us = self._spent_us, Counter()
         return spent
@@ -333,7 +340,7 @@ class Health:
         self._quiet_until: dict[str, float] = {}
 
     def note(self, results: Sequence[object]) -> None:
-        """Take the results of one batch of calls."""
+        """Record the results of one batch of calls, and log outages and misconfiguration."""
         failures = {reason(each): each for each in results if isinstance(each, CallFailed)}
         responded = any(
             not isinstance(each, CallFailed) or reason(each) not in NO_RESPONSE for each in results
@@ -350,6 +357,9 @@ class Health:
                 self._warn(kind, f"refuses chunks: {failures[kind]}")
 
     def _warn(self, kind: str, message: str) -> bool:
+        """Log a warning, unless one of this kind was logged recently. Return whether it was
+        logged.
+        """
         if monotonic() < self._quiet_until.get(kind, 0.0):
             return False
         self._quiet_until[kind] = monotonic() + WARN_S
@@ -358,12 +368,12 @@ class Health:
 
 
 def block_count(*sizes_bytes: int) -> int:
-    """`Key.blocks` for a chunk that consists of buffers of these sizes."""
+    """Return `Key.blocks` for a chunk that consists of buffers of these sizes."""
     return len(sizes_bytes) * max(1, -(-max(sizes_bytes) // BLOCK_BYTES))
 
 
 def split(key: Key, buffers: Sequence[Any]) -> Sequence[Any]:
-    """Cut each buffer into equally many pieces, `key.blocks` in total. Nothing is copied."""
+    """Split each buffer into the same number of views, `key.blocks` in total, without copying."""
     pieces = key.blocks // max(1, len(buffers))
     if pieces <= 1:
         return buffers
@@ -376,12 +386,15 @@ def split(key: Key, buffers: Sequence[Any]) -> Sequence[Any]:
 
 
 def meaning(*fields: Any) -> str:
-    """A hash of JSON-serializable fields, for use in `Key.model_revision`."""
+    """Return a hash of JSON-serializable fields, for use in `Key.model_revision`."""
     return sha256(json.dumps(fields, sort_keys=True).encode()).hexdigest()
 
 
 def memory_at(address: int, size_bytes: int) -> memoryview:
-    """A writable view of the engine's memory at an address. The memory must outlive the view."""
+    """Return a writable view of the engine's memory at an address.
+
+    The memory must outlive the view.
+    """
     view: memoryview = _view(address, size_bytes, _PyBUF_WRITE)
     return view
 
@@ -393,4 +406,5 @@ _view.restype = ctypes.py_object
 
 
 def reason(failed: CallFailed) -> str:
+    """Return the refusal reason of a failed call."""
     return failed.refusal.reason

@@ -1,6 +1,7 @@
 """Model identity: everything besides the tokens that determines the bytes of a KV chunk.
 
-    identity = Identity(path, {"engine": ..., "config": config_fields(config)}, lambda: find_weights(path))
+    parts = {"engine": ..., "config": config_fields(config)}
+    identity = Identity(path, parts, lambda: find_weights(path))
     key = Key(tenant, *identity.name, Layout(), prefix_hash, blocks)
 
 Engines share chunks only if their identities are equal. See `docs/engines/identity.md`.
@@ -50,8 +51,8 @@ FILE_FORMATS: Final = frozenset(
 )
 """Load formats that read the weights from the model's own files."""
 SETTLED_NS: Final = 2_000_000_000
-"""File times are coarse: a file younger than this could change again without getting a new
-timestamp.
+"""The minimum age of a file whose fingerprint is cached. Timestamps are coarse, so a younger file
+could change again without getting a new one.
 """
 LOG: Final = logging.getLogger(__name__)
 
@@ -61,8 +62,10 @@ class Unidentified(Exception):
 
 
 class Weights(NamedTuple):
-    """A hub repository and its commit, `LOCAL` and a content fingerprint, or a model name and an
-    explicit revision.
+    """The name of a set of weights.
+
+    Either a hub repository and its commit, `LOCAL` and a content fingerprint, or a model name and
+    an explicit revision.
     """
 
     model: str
@@ -114,10 +117,10 @@ class Identity:
                 self.make_private(f"cannot identify the weights: {error}; set the option revision")
 
     def reset(self) -> None:
-        """Call when the weights may have changed.
+        """Choose a new name, because the weights may have changed.
 
-        Takes the name in the revision file if the file was written since it was last read;
-        otherwise the identity becomes private.
+        Use the name in the revision file if the file was written since it was last read. Otherwise,
+        make the identity private.
         """
         before, self._last_read = self._last_read, self._read_file()
         if self._last_read[0] and self._last_read != before:
@@ -131,7 +134,7 @@ class Identity:
             self.make_private(f"the cache was reset and the weights' version is unknown; {remedy}")
 
     def make_private(self, reason: str) -> None:
-        """Take a name that no engine has used or will use."""
+        """Switch to a unique name, so that no other engine shares this engine's chunks."""
         self._log.warning("pinfold: not sharing KV with other engines: %s", reason)
         self._set(Weights(self._model, f"private-{uuid4().hex}"))
 
@@ -152,9 +155,10 @@ class Identity:
 def find_weights(
     model: str, commit: str | None = None, *, load_format: str = "auto", loaded_ns: int = 0
 ) -> Weights:
-    """Identify a checkpoint folder or file by content, or a hub repository by its resolved
-    `commit`. Raises `Unidentified`, also if the files changed after `loaded_ns`: the engine may
-    then hold other weights than the files do.
+    """Identify a checkpoint by its content, or a hub repository by its resolved `commit`.
+
+    The checkpoint is a folder or a file. Raises `Unidentified`, also if the files changed after
+    `loaded_ns`: the engine may then hold other weights than the files do.
     """
     if load_format not in FILE_FORMATS:
         raise Unidentified(f"load format {load_format} does not read them from {model}")
@@ -192,9 +196,7 @@ def find_weights(
 def cached_commit(
     model: str, revision: str | None = None, cache_dir: str | None = None, file: str = "config.json"
 ) -> str | None:
-    """The commit that the local Hugging Face cache has for a repository, if any. Uses no
-    network.
-    """
+    """Return a repository's commit in the local Hugging Face cache, or None. Uses no network."""
     with suppress(ImportError, ValueError):  # ValueError: a path, not a repository name
         found = import_module("huggingface_hub").try_to_load_from_cache(
             model, file, cache_dir=cache_dir, revision=revision
@@ -218,7 +220,7 @@ def _files(path: Path) -> dict[str, Path]:
     names = {
         file.name for file in path.iterdir() if file.is_file() and not IRRELEVANT.match(file.name)
     }
-    for index in path.glob("*.index.json"):  # may name shards in subfolders
+    for index in path.glob("*.index.json"):  # an index file may name shards in subfolders
         names |= {
             name
             for name in set(json.loads(index.read_bytes()).get("weight_map", {}).values())
@@ -260,16 +262,14 @@ def _cached_fingerprint(stamps: Stamps) -> str:
         if re.fullmatch("[0-9a-f]{32}", cached := entry.read_text(encoding="ascii")):
             return cached
     fingerprint = _fingerprint(stamps)
-    with suppress(OSError):  # a read-only home folder only costs time
+    with suppress(OSError):  # the cache is optional: a read-only home folder only costs time
         entry.parent.mkdir(parents=True, exist_ok=True)
         entry.write_text(fingerprint, encoding="ascii")
     return fingerprint
 
 
 def config_fields(config: Any) -> Any:
-    """A transformers configuration as plain data, without the fields that only record where it came
-    from.
-    """
+    """Return a transformers configuration as plain data, without the fields about its origin."""
     origin = "_name_or_path", "_commit_hash", "transformers_version"
     text = json.dumps(config.to_dict(), default=_plain)
     return json.loads(
@@ -281,12 +281,15 @@ def config_fields(config: Any) -> Any:
 
 
 def settings_of(source: Any, *names: str) -> dict[str, Any]:
-    """The named attributes that this version of an engine has and that are set."""
+    """Return those of the named attributes that `source` has and that are not None.
+
+    The available attributes differ between engine versions.
+    """
     return {name: value for name in names if (value := getattr(source, name, None)) is not None}
 
 
 def digest(value: Any) -> str:
-    """A 128-bit hash of JSON-like data that is the same in every process."""
+    """Return a 128-bit hash of JSON-like data that is the same in every process."""
     return sha256(json.dumps(value, sort_keys=True, default=_plain).encode()).hexdigest()[:32]
 
 

@@ -1,5 +1,6 @@
-"""Tracks the chunks that an adapter has reported as stored, and detects their removal by polling
-the directory.
+"""Tracking of the chunks that an adapter has reported as stored.
+
+Polling the directory detects their removal.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from pinfold.engines.chunks import Chunks
 POLL_S: Final = 1.0
 POLL_CHUNKS: Final = 1_024
 Listener = Callable[[list[Any], list[int]], None]
-"""Receives the engine's names of some chunks, and their sizes in bytes."""
+"""A callback that receives the engine's names of some chunks, and their sizes in bytes."""
 
 
 class Entry(NamedTuple):
@@ -25,9 +26,10 @@ class Entry(NamedTuple):
 
 
 class Inventory:
-    """Calls `stored` and `removed` alternately for each chunk.
+    """A set of stored chunks that reports each change to the `stored` or `removed` callback.
 
-    Chunks beyond `limit` are reported as removed.
+    For any one chunk, the two callbacks alternate. The oldest chunks beyond `limit` are reported as
+    removed.
     """
 
     def __init__(self, chunks: Chunks, limit: int, stored: Listener, removed: Listener) -> None:
@@ -60,7 +62,7 @@ class Inventory:
         return sum(new.values())
 
     def select(self, names: Iterable[Any]) -> dict[Any, Entry]:
-        """The entries of those chunks that are tracked."""
+        """Return the entries of those named chunks that are tracked."""
         with self._lock:
             return {name: self._entries[name] for name in names if name in self._entries}
 
@@ -76,7 +78,10 @@ class Inventory:
         self.remove(self._entries)
 
     def poll(self) -> None:
-        """Check the next batch of chunks. An unreachable directory removes nothing."""
+        """Check that the next batch of chunks still exists, and remove those that do not.
+
+        Nothing is removed while the directory is unreachable.
+        """
         with self._lock:
             self._unpolled = self._unpolled or list(reversed(self._entries))
             batch = self.select(self._unpolled[-POLL_CHUNKS:])

@@ -1,5 +1,6 @@
-"""A fingerprint of a torch model as it is in memory, where fine-tuning and adapters make it differ
-from its checkpoint.
+"""Fingerprinting of a torch model's weights in memory.
+
+Fine-tuning and adapters can make these weights differ from the checkpoint.
 """
 
 from __future__ import annotations
@@ -14,16 +15,18 @@ from pinfold.backends.tensors import Streams, is_dense
 from pinfold.engines.identity import Unidentified, digest
 
 SAMPLES: Final = 16
-"""Values per tensor that are compared on each call. Writes through `.data` bypass torch's version
-counter.
+"""The number of values per tensor that are compared on each call.
+
+Sampling is needed because writes through `.data` bypass torch's version counter.
 """
 SWITCHES: Final = frozenset({"_active_adapter", "_disable_adapters", "merged_adapters", "scaling"})
 """Module attributes with which PEFT changes the output without changing a tensor."""
 
 
 class LiveWeights:
-    """Hashes every parameter and buffer once, and again when its address, version or sampled values
-    change.
+    """A fingerprint of a model's parameters and buffers.
+
+    Each tensor is hashed once, and again when its address, version or sampled values change.
     """
 
     def __init__(self, model: Any) -> None:
@@ -31,7 +34,10 @@ class LiveWeights:
         self._hashes: dict[tuple[Any, ...], str] = {}
 
     def fingerprint(self) -> str:
-        """Raises `Unidentified` if the model's output depends on more than its weights."""
+        """Return a hash of the model's current weights and adapter state.
+
+        Raises `Unidentified` if the model's output depends on more than its weights.
+        """
         tensors, modules = {}, []
         for name, module in self._model.named_modules(remove_duplicate=False):
             state = vars(module)

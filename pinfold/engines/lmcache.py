@@ -1,10 +1,11 @@
 """The LMCache adapter: an L2 backend that several LMCache servers share.
 
-    --l2-adapter '{"type": "plugin", "module_path": "pinfold.engines.lmcache", "class_name": "PinfoldL2Adapter",
-                   "adapter_params": {"endpoint": "tcp://HOST:7400", "revision": "REVISION"}}'
+    --l2-adapter '{"type": "plugin", "module_path": "pinfold.engines.lmcache",
+        "class_name": "PinfoldL2Adapter",
+        "adapter_params": {"endpoint": "tcp://HOST:7400", "revision": "REVISION"}}'
 
 LMCache submits jobs, is woken by one event per kind of job, and fetches each result once. Only its
-eviction thread blocks here. See `docs/engines/lmcache.md`.
+eviction thread blocks in this adapter. See `docs/engines/lmcache.md`.
 """
 
 from __future__ import annotations
@@ -34,10 +35,12 @@ from pinfold.engines.inventory import Entry, Inventory
 
 TESTED: Final = ("0.5.7.post1",)
 KNOWN_MAX: Final = 262_144
-"""Chunks in LMCache's accounting. Older ones stay cached, but no longer count."""
+"""The maximum number of chunks in LMCache's accounting. Older ones stay cached, but no longer
+count.
+"""
 SERDE_BLOCKS: Final = 16
-"""A lookup does not know the size of a serialized chunk, so all have this many blocks: enough for 1
-GiB.
+"""The block count of every serialized chunk, enough for 1 GiB. It is fixed because a lookup does
+not know the chunk's size.
 """
 
 log = init_logger("lmcache.pinfold")
@@ -97,27 +100,29 @@ class PinfoldL2Adapter(L2AdapterInterface):
             os.environ.get("PYTHONHASHSEED"),
         )
         self._chunks = Chunks(**options, log=log)
-        # Which do not stand behind transfers.
+        # Lookups have their own thread, so that they do not queue behind transfers.
         self._lookups = ThreadPoolExecutor(1, "pinfold-lookup")
         self._numbers = count()
         self._stores = Jobs(self._chunks.submit, self._numbers)
         self._finds = Jobs(self._lookups.submit, self._numbers)
         self._loads = Jobs(self._chunks.submit, self._numbers)
         self._counts: Counter[str] = Counter()
-        self._lock = Lock()  # over the two below
+        self._lock = Lock()  # guards the two attributes below
         self._locks: dict[Any, list[str]] = {}
-        """LMCache counts the locks of an object; here each belongs to the lookup that has taken
-        it.
+        """For each locked chunk, the lookups that locked it. LMCache only counts an object's locks,
+        but pinfold's pins belong to a lookup.
         """
         self._left: dict[str, int] = {}
-        """Locks of each lookup. When there are none any more, what it has found is let go."""
+        """The remaining locks of each lookup. At zero, the lookup's pins are released."""
         self._known = Inventory(
             self._chunks, KNOWN_MAX, self._notify_keys_stored, self._notify_keys_deleted
         )
 
     def _key(self, chunk: Any, shapes: Sequence[Any], dtypes: Sequence[Any]) -> Key:
-        """LMCache names an object by all but its layout: a server with another data type would take
-        these bytes for its own.
+        """Return a chunk's cache key, which includes its layout.
+
+        LMCache's own key omits the layout, so a server with another data type would misread the
+        bytes.
         """
         layout = self._layout or [list(map(list, shapes)), list(map(str, dtypes))]
         variant = digest(
@@ -134,7 +139,7 @@ class PinfoldL2Adapter(L2AdapterInterface):
         )
 
     def _places(self, chunks: list[Any], objects: list[Any]) -> list[tuple[Key, list[memoryview]]]:
-        """Each chunk's key, and LMCache's memory for it."""
+        """Return each chunk's cache key, and a view of LMCache's memory for the chunk."""
         layouts = [
             ([], []) if self._layout else (each.get_shapes(), each.get_dtypes()) for each in objects
         ]
@@ -143,8 +148,6 @@ class PinfoldL2Adapter(L2AdapterInterface):
             (key, [memory_at(each.data_ptr, each.get_size())])
             for key, each in zip(keys, objects, strict=True)
         ]
-
-    # ---- store
 
     def submit_store_task(self, keys: list[Any], objects: list[Any]) -> int:
         return self._stores.begin(L2StoreResult(False, 0), self._store, keys, objects)
@@ -160,8 +163,6 @@ class PinfoldL2Adapter(L2AdapterInterface):
 
     def pop_completed_store_tasks(self) -> dict[int, L2StoreResult]:
         return {number: self._stores.results.pop(number) for number in list(self._stores.results)}
-
-    # ---- look up and lock
 
     def submit_lookup_and_lock_task(
         self, keys: list[Any], group_layout_descs: dict[int, Any]
@@ -209,15 +210,13 @@ class PinfoldL2Adapter(L2AdapterInterface):
         for request in over:
             self._chunks.end(request)
 
-    # ---- load
-
     def submit_load_task(self, keys: list[Any], objects: list[Any]) -> int:
         return self._loads.begin(Bitmap(len(keys)), self._load, keys, objects)
 
     def _load(self, chunks: list[Any], objects: list[Any]) -> Bitmap:
         places = self._places(chunks, objects)
-        # What a serde has made may be smaller than the room for it: then the room is given, not a
-        # buffer of the very size.
+        # A serialized chunk may be smaller than its buffer, so pass one buffer as the capacity
+        # instead of a list of exact-size buffers.
         there = self._chunks.load(
             [(key, memory[0] if self._layout else memory) for key, memory in places]
         )
@@ -229,8 +228,6 @@ class PinfoldL2Adapter(L2AdapterInterface):
 
     def query_load_result(self, task_id: int) -> Bitmap | None:
         return self._loads.results.pop(task_id, None)
-
-    # ---- the rest
 
     def get_store_event_fd(self) -> int:
         return int(self._stores.event.fileno())
@@ -247,7 +244,7 @@ class PinfoldL2Adapter(L2AdapterInterface):
     def delete(self, keys: list[Any]) -> None:
         """Evict chunks for LMCache's eviction thread.
 
-        Locked chunks and those that only other servers stored stay.
+        Locked chunks, and chunks that only other servers stored, are not evicted.
         """
         known = self._known.select(keys)
         gone = self._chunks.evict([entry.group for entry in known.values()])
@@ -260,7 +257,7 @@ class PinfoldL2Adapter(L2AdapterInterface):
         )
 
     def report_status(self) -> dict[str, Any]:
-        """`chunks` counts outcomes.
+        """Return the adapter's status, in which `chunks` has the counts by outcome.
 
         An unreachable cluster only causes misses, so the adapter stays healthy.
         """
@@ -277,6 +274,7 @@ class PinfoldL2Adapter(L2AdapterInterface):
 
 
 def bitmap(there: list[bool]) -> Bitmap:
+    """Convert a list of booleans to an LMCache bitmap."""
     bits = Bitmap(len(there))
     for place, is_there in enumerate(there):
         if is_there:

@@ -1,10 +1,11 @@
 """The SGLang adapter: a HiCache storage backend that several servers share.
 
-    --hicache-storage-backend dynamic --hicache-storage-backend-extra-config '{"backend_name": "pinfold", "interface_v1": 1,
-        "module_path": "pinfold.engines.sglang", "class_name": "PinfoldStorage", "endpoint": "tcp://HOST:7400"}'
+    --hicache-storage-backend dynamic --hicache-storage-backend-extra-config
+        '{"backend_name": "pinfold", "interface_v1": 1, "module_path": "pinfold.engines.sglang",
+          "class_name": "PinfoldStorage", "endpoint": "tcp://HOST:7400"}'
 
-SGLang calls it from threads that may block. With `interface_v1`, pages move directly between its
-host pool and the cache. See `docs/engines/sglang.md`.
+SGLang calls the backend from threads that may block. With `interface_v1`, pages move directly
+between SGLang's host pool and the cache. See `docs/engines/sglang.md`.
 """
 
 from __future__ import annotations
@@ -65,10 +66,10 @@ class PinfoldStorage(HiCacheStorage):
         self._chunks = Chunks(**options, label=self._label, log=log)
         self._parts = 1
         self._pools: dict[str, tuple[str, int]] = {}
-        """For each extra pool: the suffix of its page names, and the blocks of a page."""
+        """For each extra pool: the suffix of its page names, and the number of blocks per page."""
 
     def register_mem_pool_host(self, mem_pool_host: Any) -> None:
-        """Establish the identity, which includes the layout of the pool."""
+        """Register the host pool, and compute the model identity, which covers its layout."""
         super().register_mem_pool_host(mem_pool_host)
         pool, config = mem_pool_host, self._config
         direct = bool(config.extra_config.get("interface_v1"))
@@ -121,9 +122,9 @@ class PinfoldStorage(HiCacheStorage):
             )
 
     def clear(self) -> None:
-        """Switch to a new identity.
+        """Clear the cache by switching to a new identity.
 
-        Deleting the old pages would not do: another server may still be writing them.
+        Deleting the old pages would not be enough: another server may still be writing them.
         """
         self.identity.reset()
 
@@ -132,7 +133,7 @@ class PinfoldStorage(HiCacheStorage):
         return Key(self._tenant, *self.identity.name, Layout(), page + suffix, blocks)
 
     def batch_exists(self, keys: list[str], extra_info: Any = None) -> int:
-        """The number of leading pages that are cached."""
+        """Return the number of leading pages that are cached."""
         if prefix := _prefix(extra_info):
             self._chunks.use(list(map(self._key, prefix + keys)))
         there = self._chunks.find(list(map(self._key, keys)), 0, chain=not prefix)
@@ -141,14 +142,12 @@ class PinfoldStorage(HiCacheStorage):
     def exists(self, key: str) -> bool:
         return self.batch_exists([key]) == 1
 
-    # ---- hybrid models
-
     def batch_exists_v2(
         self, keys: list[str], pool_transfers: Any = None, extra_info: Any = None
     ) -> Any:
-        """The prefixes that all pools can restore.
+        """Return the prefix lengths that all pools can restore.
 
-        A window or a recurrent state needs only the last pages of a prefix.
+        A sliding window or a recurrent state needs only the last pages of a prefix.
         """
         pages = self.batch_exists(keys, extra_info)
         hits, lengths = {"kv": pages}, list(range(1, pages + 1))
@@ -203,9 +202,8 @@ class PinfoldStorage(HiCacheStorage):
             pool.set_from_flat_data_page(start, page)
         return loaded
 
-    # ---- straight from and into the pool
-
     def _pages(self, keys: list[str], host_indices: Any) -> list[tuple[Key, list[memoryview]]]:
+        """Return each page's cache key and its memory in the host pool, for zero-copy transfers."""
         memory = [
             memory_at(*part)
             for part in zip(*self.mem_pool_host.get_page_buffer_meta(host_indices), strict=True)
@@ -225,8 +223,6 @@ class PinfoldStorage(HiCacheStorage):
         self, keys: list[str], host_indices: Any, extra_info: Any = None
     ) -> list[bool]:
         return self._chunks.load(self._pages(keys, host_indices))
-
-    # ---- through pages of their own, which SGLang copies
 
     def batch_set(
         self,
@@ -271,7 +267,7 @@ class PinfoldStorage(HiCacheStorage):
 
 
 def _prefix(extra_info: Any) -> list[str]:
-    """The pages before those of a call.
+    """Return the keys of the pages that precede those of a call.
 
     SGLang passes them only with `hicache_storage_pass_prefix_keys`.
     """
@@ -293,7 +289,7 @@ def _pool_parts(pool: Any) -> dict[str, Any]:
 
 
 def _in_server() -> bool:
-    """False if the backend is used as a library, without SGLang's server arguments."""
+    """Return whether this is an SGLang server, and not library use without server arguments."""
     try:
         runtime_context.get_model()
     except ValueError:
@@ -355,8 +351,9 @@ def _identity(
             )
         if args.quantization_param_path:
             parts["kv_scales"] = weights(args.quantization_param_path, None, "auto")
-        # Page hashes contain an adapter's ID. That is random for adapters loaded later, but only
-        # name and path for these.
+        # Page hashes contain the LoRA adapter's ID. The ID is random for adapters loaded at run
+        # time, but depends only on name and path for those given at startup, so identify their
+        # weights.
         adapters = runtime_context.get_lora().lora_paths or ()
         parts["lora"] = {
             each.lora_name: weights(each.lora_path, None, "auto", "adapter_config.json")
@@ -392,7 +389,7 @@ def _identity(
 
 
 def _started_ns() -> int:
-    """When this process started, which was before it loaded any weights."""
+    """Return this process's wall-clock start time, which precedes its loading of any weights."""
     ticks = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[19])
     return (
         time.time_ns()
@@ -402,4 +399,5 @@ def _started_ns() -> int:
 
 
 def flat(page: Any) -> memoryview:
+    """Return a flat byte view of a contiguous tensor."""
     return memory_at(page.data_ptr(), page.nbytes)

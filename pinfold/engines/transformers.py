@@ -1,9 +1,10 @@
-"""A persistent prefix cache for `generate()` of Hugging Face transformers. See
-`docs/engines/transformers.md`.
+"""A persistent prefix cache for `generate()` of Hugging Face transformers.
 
-with pinfold.LocalCache(ssd="10GiB", path="kv-cache") as cache:
-    cached = PrefixCache(model, cache)
-    output = cached.generate(**inputs, max_new_tokens=20)
+    with pinfold.LocalCache(ssd="10GiB", path="kv-cache") as cache:
+        cached = PrefixCache(model, cache)
+        output = cached.generate(**inputs, max_new_tokens=20)
+
+See `docs/engines/transformers.md`.
 """
 
 from __future__ import annotations
@@ -59,7 +60,7 @@ NOT_CAUSAL: Final = re.compile(
     r'(true|"all")'
 )
 """Configurations in which a token's KV depends on later tokens or on the prompt's length."""
-_library: Any = transformers  # its exports are lazy
+_library: Any = transformers  # untyped, because transformers exports its names lazily
 
 
 class _Uncacheable(Exception):
@@ -67,7 +68,7 @@ class _Uncacheable(Exception):
 
 
 class _Model(NamedTuple):
-    """One state of the model.
+    """The identity and KV format of the model in one state of its weights and configuration.
 
     `layers` has an empty (K, V) pair per layer, which gives shapes, dtypes and devices.
     """
@@ -78,8 +79,9 @@ class _Model(NamedTuple):
 
 
 def _empty(like: Any, shape: tuple[int, ...]) -> Any:
-    """`like.new_empty(shape)`, on huge pages where possible: faulting in small pages costs more
-    than filling them.
+    """Allocate a tensor as `like.new_empty(shape)` does, on huge pages where possible.
+
+    Faulting in small pages costs more than filling them.
     """
     if not like.is_cpu:
         return like.new_empty(shape)
@@ -90,12 +92,11 @@ def _empty(like: Any, shape: tuple[int, ...]) -> Any:
 
 
 class PrefixCache:
-    """Runs `model.generate`, loading the prompt's longest cached prefix from `cache` and storing
-    the rest.
+    """A wrapper of `model.generate` with a persistent prefix cache.
 
-    `cache` is a `LocalCache` or a connection to a cluster. Prompts are cached in chunks of
-    `chunk_tokens`, under `tenant`. The constructor hashes the weights, so create one object per
-    model and keep it.
+    It loads the prompt's longest cached prefix from `cache`, and stores the rest. `cache` is a
+    `LocalCache` or a connection to a cluster. Prompts are cached in chunks of `chunk_tokens`, under
+    `tenant`. The constructor hashes the weights, so create one object per model and keep it.
     """
 
     def __init__(
@@ -142,7 +143,7 @@ class PrefixCache:
             self._warn(f"running uncached: {reason}")
 
     def generate(self, inputs: Any = None, generation_config: Any = None, **options: Any) -> Any:
-        """Same arguments and result as `model.generate`.
+        """Generate with the cache, with the same arguments and result as `model.generate`.
 
         A call that cannot be cached correctly runs uncached, and each reason is logged once. Cache
         failures count as misses.
@@ -173,7 +174,7 @@ class PrefixCache:
             stored = self._load(chain, len(tokens), known, past)
         except PinfoldError as error:
             self._failed(error)
-            stored = len(chain)  # a store would wait for the same outage
+            stored = len(chain)  # skip the store, which would wait for the same outage
         arguments.pop("past_key_values", None)
         output = self.model.generate(**arguments | {self._argument: past})
         if stored < len(chain):
@@ -215,9 +216,7 @@ class PrefixCache:
         return known
 
     def _probe(self) -> list[tuple[Any, Any]]:
-        """Run one token to learn the form of the KV, which a configuration does not reliably
-        give.
-        """
+        """Run one token to find the KV shapes, which the configuration does not reliably give."""
         unsupported = _Uncacheable("only models with full attention in every layer are supported")
         if (
             getattr(self.model, "_is_stateful", False)
@@ -242,7 +241,7 @@ class PrefixCache:
         return [(layer.keys[:, :, :0], layer.values[:, :, :0]) for layer in past.layers]
 
     def _prompt(self, ids: Any, generation_config: Any, options: dict[str, Any]) -> list[int]:
-        """The prompt's tokens, if they alone determine its KV."""
+        """Return the prompt's tokens. Raises `_Uncacheable` unless they alone determine its KV."""
         config, rest = self.model._prepare_generation_config(generation_config, **options)
         unknown = [
             name for name, value in rest.items() if value is not None and name not in HARMLESS
@@ -282,7 +281,7 @@ class PrefixCache:
             return 0
         layers, buffers = self._allocate(known, count * self._chunk)
         count = len(self._cache.load_prefix(chain[:count], buffers))
-        # The last token yields the first logits.
+        # Leave at least the last prompt token to compute, because it yields the first logits.
         self.cached_tokens = length = min(count * self._chunk, prompt_tokens - 1)
         for layer, empty, (keys, values) in zip(past.layers, known.layers, layers, strict=True):
             layer.update(*empty)  # initializes the layer; passing the data would copy it
@@ -290,9 +289,9 @@ class PrefixCache:
         return count
 
     def _allocate(self, known: _Model, length: int) -> tuple[Any, Any]:
-        """KV tensors by layer, and views of them by chunk.
+        """Allocate the KV tensors, and return them by layer and as views by chunk.
 
-        Uniform layers share a tensor, so that a chunk takes one copy.
+        Uniform layers share a tensor, so that loading a chunk takes one copy.
         """
         if (
             len({(each.shape, each.dtype, each.device) for pair in known.layers for each in pair})
@@ -319,16 +318,16 @@ class PrefixCache:
             for result in self._cache.store_chain(
                 chain, self._chunks(layers)[start : len(chain)], start=start, tier=tier
             ):
-                # Another writer was first.
+                # ManifestMismatch only means that another writer stored the chunk first.
                 if isinstance(result, CallFailed) and result.refusal.reason != "ManifestMismatch":
                     raise result
         except PinfoldError as error:
             self._failed(error)
 
     def _chunks(self, layers: list[list[Any]]) -> list[Any]:
-        """For each chunk, one (K, V) pair of views per layer.
+        """Return, for each chunk, one (K, V) pair of views per layer.
 
-        They are bytes, because K and V can differ in dtype.
+        The views are of bytes, because K and V can differ in dtype.
         """
         split = [
             zip(*[each.view(torch.uint8).split(self._chunk, dim=2) for each in pair], strict=True)
