@@ -1,5 +1,6 @@
-"""`PinfoldConnector`: vLLM's offloading connector with a pinfold tier, a complete model identity
-and prefill/decode hand-off.
+"""`PinfoldConnector`: vLLM's offloading connector with a pinfold tier.
+
+It adds a complete model identity and prefill/decode hand-off.
 """
 
 from __future__ import annotations
@@ -37,13 +38,13 @@ OPTIONS: Final = (
 """The entries of `kv_connector_extra_config` that go to the tier. All others are vLLM's."""
 CHUNK_TOKENS: Final = 256
 POOL_PROMPTS: Final = 4
-"""By default the staging pool holds this many prompts of maximum length, within the two limits
-below.
+"""The default size of the staging pool, in prompts of maximum length. The size in bytes is clamped
+to `POOL_BYTES_MIN` and `POOL_BYTES_MAX`.
 """
 POOL_BYTES_MIN: Final = 64 * 2**20
 POOL_BYTES_MAX: Final = 8 * 2**30
 TICKET: Final = "pinfold_handoff"
-"""In `kv_transfer_params`: the identity under which a prefill engine is storing this prompt."""
+"""The `kv_transfer_params` entry with the identity under which a prefill engine stores a prompt."""
 
 
 class PinfoldConnector(OffloadingConnector):
@@ -86,9 +87,9 @@ class PinfoldConnector(OffloadingConnector):
             )
 
     def _chains(self, request: Any) -> list[list[Any]]:
-        """For each KV cache group, the chunks that restore the prompt.
+        """Return, for each KV cache group, the chunks that restore the prompt.
 
-        Of a window or a recurrent state, only the last.
+        A sliding window or a recurrent state needs only its last chunk.
         """
         chains = []
         for group in self.scheduler.config.kv_group_configs:
@@ -112,7 +113,7 @@ class PinfoldConnector(OffloadingConnector):
     def reset_cache(self) -> Any:
         """Switch to a new identity, because the weights may have changed."""
         result = super().reset_cache()
-        # vLLM kept its old KV, and will offer it for storing again.
+        # vLLM kept the old KV of running requests, and will offer it for storing again.
         if self._kv_cache_manager.usage > 0:
             self._tier.identity.make_private(
                 "the cache was reset while requests were running; reset it again"
@@ -124,7 +125,7 @@ class PinfoldConnector(OffloadingConnector):
 
 
 def _with_tier(vllm_config: Any) -> Any:
-    """A copy of the configuration in the form that vLLM's tiering expects."""
+    """Return a copy of the configuration with pinfold added as a secondary tier of vLLM."""
     extra = dict(vllm_config.kv_transfer_config.kv_connector_extra_config)
     options = {name: extra.pop(name) for name in OPTIONS if name in extra}
     for name in extra:

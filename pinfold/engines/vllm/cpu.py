@@ -1,5 +1,6 @@
-"""KV offloading for vLLM's CPU backend. vLLM itself copies between its KV cache and its staging
-pool only on accelerators.
+"""KV offloading for vLLM's CPU backend.
+
+vLLM itself copies between its KV cache and its staging pool only on accelerators.
 """
 
 from __future__ import annotations
@@ -13,7 +14,10 @@ from vllm.v1.kv_offload.tiering.spec import TieringOffloadingSpec
 
 
 class Copies(OffloadingWorker):
-    """Copies synchronously between one worker's KV blocks and its part of each chunk."""
+    """An offloading worker that copies synchronously between KV blocks and the staging pool.
+
+    Each worker copies only its own part of a chunk.
+    """
 
     def __init__(self, caches: Any, blocks_per_chunk: int, region: Any) -> None:
         self._per_chunk, self._region, self._done = blocks_per_chunk, region, list[Any]()
@@ -54,11 +58,11 @@ class Copies(OffloadingWorker):
         return done
 
     def wait(self, job_ids: Any) -> None:
-        """Every job is complete when it has been submitted."""
+        """Return immediately, because every job completes during its submission."""
 
     def shutdown(self) -> None:
         self._pairs = []
-        # Or vLLM warns that it cannot unlink the file.
+        # Skip the unlink if the file is already gone; otherwise vLLM logs a warning.
         self._region._creator &= Path(self._region.mmap_path).exists()
         self._region.cleanup()
 
@@ -85,9 +89,10 @@ class CpuTiering(TieringOffloadingSpec):
         return self._worker
 
     def get_manager(self) -> Any:
-        """The scheduler maps the pool last.
+        """Create the scheduler's manager, then unlink the staging pool's file.
 
-        Once the file is unlinked, even a killed engine leaves nothing in shared memory.
+        The scheduler is the last process to map the pool. Once the file is unlinked, even a killed
+        engine leaves nothing in shared memory.
         """
         try:
             return super().get_manager()

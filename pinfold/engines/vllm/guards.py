@@ -27,11 +27,11 @@ class Worker(NamedTuple):
 
 
 def gather_workers(bytes_per_block: int) -> list[Worker]:
-    """All workers of this engine, without other data-parallel replicas. A collective operation:
-    every worker must call it.
+    """Return all workers of this engine, excluding other data-parallel replicas.
 
-    vLLM's connector handshake cannot carry this: `MultiConnector` forwards the handshake of only
-    one of its connectors.
+    This is a collective operation: every worker must call it. vLLM's connector handshake cannot
+    carry this information, because `MultiConnector` forwards the handshake of only one of its
+    connectors.
     """
     workers = [Worker(_host(), get_pp_group().rank_in_group, bytes_per_block)]
     for group in (get_tp_group(), get_pcp_group(), get_pp_group()):
@@ -71,9 +71,9 @@ def check_workers(workers: Sequence[Worker]) -> None:
 
 
 def check_scheduler(spec: Any) -> None:
-    """Raise ValueError if the scheduler had to create the pool.
+    """Raise ValueError if the scheduler had to create the staging pool.
 
-    The workers start first, so theirs is on another host.
+    The workers start first, so a missing pool means that they run on another host.
     """
     pool = spec._scheduler_mmap
     if pool._creator:
@@ -85,9 +85,7 @@ def check_scheduler(spec: Any) -> None:
 
 
 def check_standalone_tier(spec: Any) -> None:
-    """Raise ValueError for configurations that are safe only with checks that a secondary tier has
-    no information for.
-    """
+    """Raise ValueError for configurations that a tier cannot verify without `PinfoldConnector`."""
     if (workers := spec.config.parallel.world_size) > 1:
         raise ValueError(
             f"pinfold: a secondary tier cannot verify that this engine's {workers} workers share "
@@ -102,9 +100,9 @@ def check_standalone_tier(spec: Any) -> None:
 
 
 def may_skip_blocks(group: Any) -> bool:
-    """Whether a KV cache group can lack blocks within a sequence.
+    """Return whether a KV cache group can lack blocks within a sequence.
 
-    Only plain full attention is known to keep them all.
+    Only plain full attention is known to keep all blocks.
     """
     if hasattr(group, "manager_cls"):
         return group.manager_cls is not FullAttentionManager

@@ -1,4 +1,4 @@
-"""Reads the parts of a model identity from vLLM's configuration."""
+"""The parts of a model identity, as read from vLLM's configuration."""
 
 from __future__ import annotations
 
@@ -27,16 +27,17 @@ from pinfold.engines.identity import (
 
 TESTED: Final = ("0.32.0", "0.35.0")
 CHUNK_FORMAT: Final = 2
-"""Part of every identity. Increment it when chunks that earlier releases stored must not be
-loaded.
+"""The chunk format version, which is part of every identity. Increment it when chunks that earlier
+releases stored must not be loaded.
 """
 log = init_logger("vllm.pinfold")
 
 
 def layout_parts(spec: Any, chunk_bytes: int) -> dict[str, Any]:
-    """The parts that vLLM tells a tier.
+    """Return the identity parts that vLLM passes to a secondary tier.
 
-    A chunk is ordered by worker, so only special layouts fit other parallel sizes.
+    A chunk is ordered by worker, so only the canonical and replicated layouts can be shared between
+    different parallel sizes.
     """
     portable = spec.config.canonical_layout or spec.config.replicated_layout
     mapper = FileMapper.from_offloading_spec(
@@ -44,7 +45,7 @@ def layout_parts(spec: Any, chunk_bytes: int) -> dict[str, Any]:
     )
     fields = mapper.get_run_config()
     del fields["model_name"]
-    # Lists every layer, too long for the log.
+    # Hash the KV cache groups: they list every layer, which is too long for the log.
     fields["kv_cache_groups"] = digest(fields["kv_cache_groups"])
     return {
         "engine": check_version("vLLM", __version__, TESTED, log),
@@ -58,8 +59,10 @@ def layout_parts(spec: Any, chunk_bytes: int) -> dict[str, Any]:
 def tier_identity(
     path: str, layout: dict[str, Any], *, model: str, revision: str, revision_file: str
 ) -> Identity:
-    """For a `secondary_tiers` configuration, which knows only the model's path but has to keep
-    sharing.
+    """Return the identity of a tier that is configured through `secondary_tiers`.
+
+    Such a tier knows only the model's path, but must keep sharing even if it cannot identify the
+    weights.
     """
     if revision_file:
         raise ValueError("pinfold: the option revision_file requires PinfoldConnector")
@@ -82,7 +85,7 @@ def tier_identity(
 def engine_identity(
     config: Any, layout: dict[str, Any], *, model: str, revision: str, revision_file: str
 ) -> Identity:
-    """For `PinfoldConnector`, which has the whole `VllmConfig`."""
+    """Return the identity for `PinfoldConnector`, which has the whole `VllmConfig`."""
     target, load = config.model_config, config.load_config
     parts = layout | {
         "model": _model_parts(target),
@@ -101,7 +104,7 @@ def engine_identity(
         ),
         "attention": _attention_parts(config),
         "draft": _draft_parts(config),
-        # The layout lists only the first stage's layers.
+        # Include the partition, because the layout lists only the first stage's layers.
         "VLLM_PP_LAYER_PARTITION": os.environ.get("VLLM_PP_LAYER_PARTITION"),
     }
     return Identity(
@@ -117,14 +120,17 @@ def engine_identity(
 
 
 def name_of(model_config: Any) -> str:
-    """The model as the user named it. For object storage, `model` is only a temporary folder."""
+    """Return the model's name as the user gave it.
+
+    For weights in object storage, `model_config.model` is only a temporary folder.
+    """
     return str(model_config.model_weights or model_config.model).rstrip("/")
 
 
 def _started_ns(config: Any) -> int:
-    """vLLM's instance ID is the time at which it built the configuration.
+    """Return the time at which vLLM built its configuration, which is its instance ID.
 
-    Otherwise every file counts as changed since.
+    If the ID is not a number, return 1, so that every file counts as changed since the start.
     """
     return int(config.instance_id) if config.instance_id.isdigit() else 1
 
@@ -138,7 +144,7 @@ def _weights(config: Any, model: Any, load: Any) -> Weights:
 
 def _model_parts(model: Any) -> dict[str, Any]:
     fields = config_fields(model.hf_config)
-    # Selects LongRoPE's frequencies.
+    # With LongRoPE, the maximum model length selects the frequencies.
     by_length = ["max_model_len"] if "long_factor" in str(fields) else []
     multimodal = (
         "mm_processor_kwargs",
@@ -172,7 +178,7 @@ def _attention_parts(config: Any) -> dict[str, Any]:
     try:
         parts["backend"] = [backend.get_name() for backend in get_current_attn_backends(config, [])]
     except (ValueError, RuntimeError, AssertionError):
-        # No default backend fits: the layers chose theirs by the device.
+        # No default backend fits, so the layers chose their backends by device.
         parts["backend"] = [config.attention_config.backend, current_platform.get_device_name()]
     if current_platform.is_cpu():  # the CPU backend packs KV for the instruction set
         parts["cpu"] = [platform.machine(), current_platform._is_amx_tile_supported()]
@@ -203,11 +209,11 @@ def _draft_parts(config: Any) -> dict[str, Any] | None:
 
 
 class Adapters:
-    """Identifies LoRA adapters by content.
+    """A registry that identifies LoRA adapters by content.
 
-    vLLM caches an adapter by ID and its KV by name and path, and does not tell a connector when it
-    reads the files. The content is therefore certain only if the files have not changed since the
-    engine started.
+    vLLM caches an adapter by ID and its KV by name and path, and does not notify a connector when
+    it reads the files. The content is therefore certain only if the files have not changed since
+    the engine started.
     """
 
     def __init__(self, config: Any) -> None:
@@ -220,7 +226,7 @@ class Adapters:
         self._uncertain: set[str] = set()
 
     def fingerprint(self, lora: Any) -> str | None:
-        """None if requests with this adapter must bypass pinfold."""
+        """Return a hash of the adapter's content, or None if its requests must bypass pinfold."""
         path = lora.lora_path
         if path in self._uncertain:
             return None

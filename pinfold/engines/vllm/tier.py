@@ -47,8 +47,8 @@ METRIC: Final = "vllm:pinfold_chunks"
 TIMES: Final = "vllm:pinfold_seconds"
 ANSWERS: Final = {None: LookupResult.RETRY, True: LookupResult.HIT, False: LookupResult.MISS}
 ANNOUNCED_MAX: Final = 32_768
-"""Chunks announced in KV events. vLLM keeps the token IDs of each until its removal is
-announced.
+"""The maximum number of chunks announced in KV events. vLLM keeps the token IDs of each until its
+removal is announced.
 """
 HANDOFF_POLL_S: Final = 0.005
 
@@ -71,9 +71,7 @@ class Handoff:
         self._deadline = self._polled + wait_s
 
     def is_over(self) -> bool:
-        """True once all chunks are readable, the cluster is unreachable, or the deadline has
-        passed.
-        """
+        """Return whether all chunks are readable, the cluster is unreachable, or time is up."""
         now = time.monotonic()
         if now >= self._deadline:
             return True
@@ -185,7 +183,7 @@ class PinfoldTier(SecondaryTierManager):
         )
 
     def _keys(self, chunks: Iterable[Any], request: str) -> list[Key]:
-        """Empty for a request that bypasses pinfold."""
+        """Return the cache keys of a request's chunks, or none if the request bypasses pinfold."""
         fingerprint = self._adapters.get(request)
         adapter = "" if fingerprint is None else fingerprint()
         return [] if adapter is None else [self._key(chunk, adapter) for chunk in chunks]
@@ -198,8 +196,10 @@ class PinfoldTier(SecondaryTierManager):
         self._adapters[request] = fingerprint
 
     def use(self, request: str, keys: Sequence[Any]) -> None:
-        """Report a prompt's whole chain. vLLM never looks up the part that it has itself, which
-        would be evicted as unused.
+        """Mark a prompt's whole chain as used.
+
+        vLLM never looks up the chunks that it has itself, so they would otherwise be evicted as
+        unused.
         """
         if chain := self._keys(keys, request):
             self._chunks.link(chain)
@@ -216,8 +216,6 @@ class PinfoldTier(SecondaryTierManager):
         size = self.block_size_bytes
         return self._memory[number * size : (number + 1) * size]
 
-    # ---- is it there?
-
     def lookup(self, key: Any, req_context: Any) -> LookupResult:
         handoff = self._handoffs.get(req_context.req_id)
         if handoff is not None and not handoff.is_over():
@@ -225,9 +223,9 @@ class PinfoldTier(SecondaryTierManager):
         return ANSWERS[self._finder.lookup(key, req_context)]
 
     def find(self, keys: Sequence[Any], request: str) -> list[bool]:
-        """Runs in the thread of the `Finder`."""
+        """Return which chunks are readable. Runs in the thread of the `Finder`."""
         named = self._keys(keys, request)
-        # The connector calls `use` instead.
+        # With `PinfoldConnector`, the chain is reported through `use` instead.
         chain = self._standalone and len(self._offloading_spec.config.groups) == 1
         return (
             self._chunks.find(named, len(keys) * self.block_size_bytes, request, chain=chain)
@@ -236,8 +234,9 @@ class PinfoldTier(SecondaryTierManager):
         )
 
     def on_new_request(self, req_context: Any) -> Any:
-        """Ask for all of a request's chunks, not only new ones: the cluster may have lost some that
-        the engine still has.
+        """Register a request, and ask vLLM to offer all of its chunks, not only new ones.
+
+        The cluster may have lost chunks that the engine still has.
         """
         self._chunks.begin(req_context.req_id)
         return TierContext(policy=OffloadPolicy.REQUEST_LEVEL)
@@ -250,8 +249,6 @@ class PinfoldTier(SecondaryTierManager):
         self._chunks.end(req_context.req_id)
         self._adapters.pop(req_context.req_id, None)
         self._handoffs.pop(req_context.req_id, None)
-
-    # ---- bytes
 
     def submit_store(self, job_metadata: Any) -> None:
         self._begin(job_metadata, loads=False)
@@ -319,8 +316,9 @@ class PinfoldTier(SecondaryTierManager):
         return bool(self._jobs)
 
     def drain_jobs(self) -> None:
-        """Wait for all transfers. vLLM calls this only during a reset, and gives a standalone tier
-        no other sign of one.
+        """Wait for all transfers, and make a standalone tier's identity private.
+
+        vLLM calls this only during a cache reset, and gives a standalone tier no other sign of one.
         """
         wait([job.moved for job in self._jobs.values()])
         if self._standalone:
@@ -329,17 +327,13 @@ class PinfoldTier(SecondaryTierManager):
             )
             self.retract_events()
 
-    # ---- what is told
-
     def _event(self, removed: bool, keys: list[Any], _sizes: list[int]) -> None:
         self._events.append(
             OffloadingEvent(keys, self.medium, removed, self.locality, removal_expected=not removed)
         )
 
     def retract_events(self) -> None:
-        """Announce the removal of all chunks: after a change of identity, this engine cannot load
-        them.
-        """
+        """Announce the removal of all chunks, which a new identity makes unloadable."""
         if self._announced is not None:
             self._announced.clear()
 
@@ -375,5 +369,5 @@ class PinfoldTier(SecondaryTierManager):
 
 
 def identity(spec: Any, chunk_bytes: int) -> str:
-    """A hash of the model's path and the layout of a chunk."""
+    """Return a hash of the model's path and the layout of a chunk."""
     return meaning(spec.config.model.name, layout_parts(spec, chunk_bytes))
