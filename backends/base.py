@@ -157,11 +157,10 @@ class StoreIdentity:
 
 class MetadataStore(ABC):
     """Durable records in named tables, with one writer per handle.
-    `pinfold.testing.StoreConformance` tests this contract.
 
     Keys are str, bytes, 64-bit int, or tuples of such ints. A record is an attrs object of its
     table's class, or a tuple of plain values if the schema specifies `tuple`. Methods may be called
-    from any thread, one call at a time.
+    from any thread, one call at a time. `pinfold.testing.StoreConformance` tests this contract.
     """
 
     @property
@@ -177,7 +176,7 @@ class MetadataStore(ABC):
     @property
     @abstractmethod
     def tables(self) -> tuple[str, ...]:
-        """The tables of the schema, by name."""
+        """The names of the schema's tables."""
 
     shared = False
     """Whether several directories can have the store open at once."""
@@ -204,24 +203,23 @@ class MetadataStore(ABC):
 
     @abstractmethod
     def scan(self) -> Iterator[tuple[str, Any, Any]]:
-        """Yield each `(table, key, record)` of one snapshot, ordered by table name and then by
-        `shapes.encode_key`.
+        """Yield each `(table, key, record)` of one snapshot.
 
-        Must return exactly what was committed, as new objects of the same types (named tuples and
-        enums in keys become tuples and ints), and must fail rather than omit a record. Should use
-        bounded memory.
+        The order is by table name and then by `validation.encode_key`. Must return exactly what was
+        committed, as new objects of the same types (named tuples and enums in keys become tuples
+        and ints), and must fail rather than omit a record. Should use bounded memory.
 
         Raises StoreDamaged, StoreVersion, StoreClosed, StoreUncertain or ScanInterrupted.
         """
 
     @abstractmethod
     def fence(self, term: int) -> None:
-        """Durably claim `term`, after which only this handle may commit. Claiming the handle's own
-        term again has no effect.
+        """Durably claim `term`, after which only this handle may commit.
 
         Must raise StoreFenced unless the term is higher than all claimed terms: two processes that
-        start from the same state choose the same term, and only one may win. A handle without a
-        term may commit only while no term has been claimed.
+        start from the same state choose the same term, and only one may win. Claiming the handle's
+        own term again has no effect. A handle without a term may commit only while no term has been
+        claimed.
         """
 
     @abstractmethod
@@ -231,7 +229,7 @@ class MetadataStore(ABC):
     def load(self) -> dict[str, dict[Any, Any]]:
         """Return all records by table and key, with a dictionary for each table of the schema.
 
-        Raises like `scan`.
+        Raises the same errors as `scan`.
         """
         attempt = 1
         while True:

@@ -1,8 +1,8 @@
-"""Checksums of blocks, by the name that a `Spec` carries. The only module that imports xxhash.
+"""Block checksums, selected by the algorithm name in a `Spec`.
 
-A checksum is a non-negative integer of at most 63 bits, so that the plain form can carry it.
-Checksums detect accidents, not adversaries; a manifest hash over them (`core.ids.manifest_hash`) is
-as strong as they are.
+A checksum is a non-negative integer of at most 63 bits, so that it fits the plain record encoding
+(`core/plain.py`). Checksums detect accidental corruption, not tampering, and a manifest hash over
+them (`core.ids.manifest_hash`) is no stronger. This is the only module that imports xxhash.
 """
 
 from __future__ import annotations
@@ -17,12 +17,14 @@ from pinfold.backends.tier import TierRefused
 from pinfold.core.ids import SLOT_BYTES
 
 Checksum = Callable[[Any], int]
-"""From a flat buffer of bytes to its checksum."""
+"""A function that returns the checksum of a flat byte buffer."""
 
 _PIECE_BYTES: Final = 2**16
 _HELD_BYTES_MAX: Final = 2**24
-"""xxhash lets go of Python's lock for more than a piece. In a process that is busy, as engines are,
-it takes 5 ms to get it back, and the sum of 16 MiB less than one.
+"""Buffers up to this size are hashed in pieces, so that xxhash keeps the GIL.
+
+xxhash releases the GIL for inputs above `_PIECE_BYTES`. Reacquiring it takes 5 ms in a busy process
+such as an engine, while hashing 16 MiB takes less than 1 ms.
 """
 
 MASK_63: Final = 2**63 - 1
@@ -54,14 +56,15 @@ def _xxh3() -> Checksum:
 
 
 ON_DEVICE: Final = "dot63"
-"""A checksum that a GPU computes with two tensor operations. The block is zero-padded to whole
-slots. Each slot's little-endian int32 words are multiplied by fixed, odd, pseudorandom weights and
-summed modulo 2**64. The host hashes these slot sums.
+"""The name of a checksum algorithm that a GPU computes with two tensor operations.
+
+The block is zero-padded to whole slots. Each slot's little-endian int32 words are multiplied by
+fixed, odd, pseudorandom weights and summed modulo 2**64. The host hashes these slot sums.
 """
 
 
 def dot_weights() -> bytearray:
-    """One little-endian int64 per word of a slot."""
+    """Return the dot63 weights: one little-endian int64 per int32 word of a slot."""
     weights = bytearray(shake_128(b"pinfold-dot63").digest(2 * SLOT_BYTES))
     weights[::8] = bytes([low | 1 for low in weights[::8]])
     return weights
@@ -104,13 +107,13 @@ _MAKERS: Final[dict[str, Callable[[], Checksum]]] = {
 _made: dict[str, Checksum] = {}
 
 NAMES: Final = tuple(_MAKERS)
-"""The algorithms that a spec may name."""
+"""The checksum algorithms that a `Spec` may name."""
 
 
 def checksum(name: str) -> Checksum:
-    """The function for `Spec.checksum == name`.
+    """Return the function that implements the checksum algorithm `name`.
 
-    Raises TierRefused for an unknown name, or if its library is not there.
+    Raises TierRefused if the name is unknown or the algorithm's library is not installed.
     """
     made = _made.get(name)
     if made is None:
@@ -123,7 +126,10 @@ def checksum(name: str) -> Checksum:
 
 @cache
 def best() -> str:
-    """The fastest that is there, for whoever has no wish. All that talk over sockets have it."""
+    """Return the name of the fastest installed checksum algorithm, for use as the default.
+
+    Every installation that supports network connections includes xxhash.
+    """
     try:
         checksum("xxh3")
     except TierRefused:
@@ -132,6 +138,6 @@ def best() -> str:
 
 
 def checksums(name: str, buffers: Iterable[Any]) -> tuple[int, ...]:
-    """One checksum per buffer, in order."""
+    """Return the checksum of each buffer, in order."""
     function = checksum(name)
     return tuple([function(buffer) for buffer in buffers])

@@ -1,9 +1,8 @@
-"""A folder has one writer: a file in it is locked with flock(2) while he lives, and holds his
-process id.
+"""Exclusive write access to a folder, through flock(2) on a file that holds the writer's PID.
 
-The kernel drops the flock with the process that has it, so a killed writer needs no clean-up.
-Unlike fcntl locks it also holds between two handles of one process, through any path. A forked
-child inherits it, and lets go of its end.
+The kernel releases the lock when its process exits, so a killed writer needs no cleanup. Unlike an
+fcntl lock, flock also excludes a second handle in the same process, through any path. A forked
+child inherits the lock's descriptor and closes it immediately.
 """
 
 from __future__ import annotations
@@ -25,16 +24,16 @@ class LockHeld(Exception):
 
 
 class WriterLock:
-    """Held from its making to `let_go` or the end of the process, whichever comes first."""
+    """An exclusive file lock, held from construction until `release` or process exit."""
 
     def __init__(self, path: Path, mode: int) -> None:
-        """Raises LockHeld, at once; OSError."""
+        """Acquire the lock without waiting. Raises LockHeld or OSError."""
         self._path = path
         self._descriptor = -1
         while not self.is_at_its_path():
             self.let_go()
             self.made = not path.exists()
-            """Whether the file was not there before."""
+            """Whether this lock created the lock file."""
             self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, mode)
             if not _flock(self._descriptor, fcntl.LOCK_EX):
                 holder = os.pread(self._descriptor, 32, 0).decode("ascii", "replace").strip()
@@ -46,8 +45,10 @@ class WriterLock:
         _locks.add(self)
 
     def is_at_its_path(self) -> bool:
-        """False if the file was taken away, or another folder is there now: others would lock
-        another one. Raises OSError.
+        """Return whether the path still names the locked file.
+
+        If the file was deleted or its folder replaced, other writers would lock a different file.
+        Raises OSError.
         """
         try:
             return self._descriptor >= 0 and os.path.samestat(
@@ -58,7 +59,7 @@ class WriterLock:
 
     @staticmethod
     def is_held(path: Path) -> bool:
-        """Whether somebody writes there now. Raises OSError."""
+        """Return whether a writer holds the lock at `path`. Raises OSError."""
         try:
             descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         except FileNotFoundError:
@@ -69,16 +70,19 @@ class WriterLock:
             os.close(descriptor)
 
     def forget(self) -> None:
-        """Let go, and take away a file that was not there before: this folder is not ours."""
+        """Release the lock, and delete the lock file if this lock created it.
+
+        Used when the folder turns out not to belong to the caller.
+        """
         if self._descriptor >= 0 and self.made:
             with suppress(OSError):
                 self._path.unlink()
         self.let_go()
 
     def let_go(self) -> None:
-        """Close this process's end, once.
+        """Close this process's descriptor of the lock file. Idempotent.
 
-        In a forked child the parent still holds the lock through its own.
+        After a call in a forked child, the parent still holds the lock through its own descriptor.
         """
         descriptor, self._descriptor = self._descriptor, -1
         if descriptor >= 0:
@@ -89,8 +93,9 @@ class WriterLock:
 
 
 def _flock(descriptor: int, kind: int) -> bool:
-    """Lock, or say no after LOCK_TRIES: a holder that only looks (`is_held`), or is just ending, is
-    gone by then.
+    """Try to lock the file, and return False after `LOCK_TRIES` attempts.
+
+    The retries outlast a holder that is only probing the lock (`is_held`) or is just exiting.
     """
     for attempt in range(LOCK_TRIES):
         try:
@@ -106,8 +111,9 @@ _locks: Final[weakref.WeakSet[WriterLock]] = weakref.WeakSet()
 
 
 def _after_fork_in_child() -> None:
-    """A child may not keep alive what its parent opened (C89): with the lock inherited, a dead
-    parent's folder would stay locked as long as the child lives.
+    """Close the lock descriptors that a forked child inherited (C89 in cases.md).
+
+    Otherwise a dead parent's folder would stay locked until the child exits.
     """
     for lock in _locks:
         lock.let_go()

@@ -14,10 +14,10 @@ from typing import Any, Final
 
 import torch
 
-_cuda: Any = torch.cuda  # untyped
+_cuda: Any = torch.cuda  # torch.cuda has no type annotations
 
 CALLER: Final[ContextVar[Streams | None]] = ContextVar("pinfold_streams", default=None)
-"""The streams that were current when an asyncio method was called."""
+"""The CUDA streams that were current when the application called an asyncio method."""
 
 
 class Streams:
@@ -36,7 +36,7 @@ class Streams:
 
     @contextmanager
     def copying(self) -> Iterator[None]:
-        """Make the streams current, and wait for them on exit."""
+        """Make the caller's streams current, and synchronize them on exit."""
         with torch.inference_mode(), ExitStack() as stack:
             for stream in self.by_device.values():
                 stack.enter_context(_cuda.stream(stream))
@@ -44,9 +44,9 @@ class Streams:
             yield
 
     def staging(self, size: int) -> Any:
-        """Host memory for the copies.
+        """Allocate `size` bytes of host memory to stage copies.
 
-        For CUDA it is pinned, and torch's host allocator recycles it.
+        For CUDA tensors the memory is pinned, and torch's host allocator recycles it.
         """
         return torch.empty(
             size,
@@ -63,7 +63,10 @@ def is_dense(tensor: Any) -> bool:
 
 
 def in_place(tensor: Any) -> memoryview | None:
-    """The tensor's own bytes, if they are its values in C order in host memory."""
+    """Return a zero-copy view of the tensor's bytes.
+
+    Return None unless these bytes are the tensor's values, in C order and in host memory.
+    """
     if not tensor.is_cpu or not tensor.is_contiguous() or tensor.is_conj() or tensor.is_neg():
         return None
     return memoryview(_flat(tensor).numpy())
@@ -85,7 +88,7 @@ def pack(flat: Any, tensor: Any) -> None:
 def unpack(flat: Any, tensor: Any) -> None:
     """Start copying the byte tensor `flat` into `tensor`.
 
-    A larger tensor must be contiguous, and keeps its tail.
+    If `tensor` is larger, it must be contiguous, and its remaining bytes are left unchanged.
     """
     if flat.nbytes < tensor.nbytes:
         tensor = _flat(tensor)[: flat.nbytes]
@@ -93,7 +96,7 @@ def unpack(flat: Any, tensor: Any) -> None:
 
 
 def split(flat: Any, parts: Sequence[Any]) -> Iterator[tuple[Any, Any]]:
-    """Each part with its consecutive range of `flat`."""
+    """Yield `(slice, part)` pairs that divide `flat` among `parts`, by size and in order."""
     at = 0
     for part in parts:
         yield flat[at : at + part.nbytes], part
@@ -101,7 +104,7 @@ def split(flat: Any, parts: Sequence[Any]) -> Iterator[tuple[Any, Any]]:
 
 
 def stage(streams: Streams, sizes: Sequence[int]) -> list[Any]:
-    """One staging allocation, cut into byte tensors that are aligned for any dtype."""
+    """Allocate one staging buffer and split it into byte tensors that are aligned for any dtype."""
     padded = [-(-size // 16) * 16 for size in sizes]
     return [
         room[:size]
@@ -110,8 +113,9 @@ def stage(streams: Streams, sizes: Sequence[int]) -> list[Any]:
 
 
 def download(blocks: Sequence[Sequence[Any]]) -> list[memoryview]:
-    """A contiguous host copy of each block, which is given as its parts. Waits once for all
-    copies.
+    """Return a contiguous host copy of each block, which is given as a sequence of tensors.
+
+    Synchronizes once for all copies.
     """
     streams = Streams(part for parts in blocks for part in parts)
     with streams.copying():

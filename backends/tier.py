@@ -12,8 +12,8 @@ readable until `release`. Every tier guarantees:
 4. `release` is idempotent and affects no other instance (USE-1).
 5. Returned buffers belong to the caller, and buffers passed in are not retained.
 
-Calls for different copies may be concurrent. `bytework.py` serializes calls for one copy. Tiers
-never wait for capacity and never retry: the node state machine makes those decisions.
+Calls for different copies may be concurrent. `tiers/executor.py` serializes calls for one copy.
+Tiers never wait for capacity and never retry: the node state machine makes those decisions.
 """
 
 from __future__ import annotations
@@ -72,9 +72,7 @@ class TierRefused(TierError):
 
 @define(frozen=True)
 class Found:
-    """One sealed instance that a scan has read, with one checksum per block in the spec's
-    algorithm.
-    """
+    """A sealed instance that a scan found, with one checksum per block in the spec's algorithm."""
 
     copy: CopyId
     spec: Spec
@@ -96,7 +94,10 @@ class Found:
 
 @define(frozen=True)
 class Damage:
-    """An unusable instance of `copy`, with the reason. `release` frees its space."""
+    """An unusable instance of `copy`, with the error message in `sentence`.
+
+    The tier's `release` method frees its space.
+    """
 
     copy: CopyId
     sentence: str
@@ -104,9 +105,10 @@ class Damage:
 
 @define(frozen=True)
 class ScanReport:
-    """The result of a scan.
+    """The result of scanning a tier.
 
-    Only `found` is readable. The scan leaves everything but `removed` untouched.
+    Only the instances in `found` are readable. Only the files in `removed` were deleted; all others
+    are left untouched.
     """
 
     found: tuple[Found, ...] = ()
@@ -136,22 +138,21 @@ class ByteTier(Protocol):
         checksums: Sequence[int],
         data: Payload,
     ) -> None:
-        """Write `data[i]` (a C-contiguous buffer of `spec.sizes[blocks[i]]` bytes) as block
-        `blocks[i]` of an unsealed instance.
+        """Write `data[i]` as block `blocks[i]` of an unsealed instance.
 
-        `checksums[i]` is the writer's checksum, which lets `verify` name a mismatching block.
-        Rewriting a block before sealing replaces it. Must validate all arguments before changing
-        anything. Raises TierFull or TierRefused.
+        `data[i]` is a C-contiguous buffer of `spec.sizes[blocks[i]]` bytes. `checksums[i]` is the
+        writer's checksum, which lets `verify` name a mismatching block. Rewriting a block before
+        sealing replaces it. Must validate all arguments before changing anything. Raises TierFull
+        or TierRefused.
         """
         ...
 
     def verify(self, instance: Instance, spec: Spec, manifest: bytes) -> bytes:
-        """Reread every block, seal the instance, and return the manifest hash of the stored data,
-        which equals `manifest`.
+        """Reread every block, seal the instance, and return the manifest hash of the stored data.
 
-        File tiers publish durably before returning. A sealed instance is verified again. Raises
-        TierCorrupt on a mismatch (without sealing), or TierLost if the instance or a block is
-        missing.
+        The result equals `manifest`. File tiers publish durably before returning. A sealed instance
+        is verified again. Raises TierCorrupt on a mismatch (without sealing), or TierLost if the
+        instance or a block is missing.
         """
         ...
 
@@ -177,20 +178,18 @@ class ByteTier(Protocol):
         ...
 
     def find(self, copy: CopyId, *, verify_bytes: bool = True) -> Found:
-        """Look up one sealed copy, as `scan` would report it. Without `verify_bytes`, only its
-        metadata is checked.
+        """Look up one sealed copy, as `scan` would report it.
 
-        Raises TierLost if it is missing, TierCorrupt if it is corrupt, or TierIo if it is
-        temporarily unreadable.
+        Without `verify_bytes`, only its metadata is checked. Raises TierLost if it is missing,
+        TierCorrupt if it is corrupt, or TierIo if it is temporarily unreadable.
         """
         ...
 
     def copies(self, sought: Sequence[CopyId] = ()) -> tuple[CopyId, ...]:
-        """Return the IDs of all copies that occupy space, sealed or not, in ascending order,
-        without reading their data.
+        """Return the IDs of all copies that occupy space, sealed or not, in ascending order.
 
-        Copies in `sought` are also looked up by name, because a network file system's listing may
-        be seconds old.
+        Does not read their data. Copies in `sought` are also looked up by name, because a network
+        file system's listing may be seconds old.
         """
         ...
 
@@ -200,8 +199,7 @@ class ByteTier(Protocol):
 
 
 class FolderTier(ByteTier, Protocol):
-    """A persistent tier in a folder, which may be unmounted or mistakenly shared with another
-    owner.
+    """A persistent tier in a folder, which may be unmounted or belong to another owner.
 
     While the folder's ownership marker is missing or wrong, every call raises `TierIo` or
     `TierRefused`, and nothing is listed, declared lost or released.
@@ -210,9 +208,11 @@ class FolderTier(ByteTier, Protocol):
     def claim(self, mark: str, *, marked: bool, used: bool) -> None:
         """Require the folder's ownership marker to equal `mark` from now on.
 
-        An unmarked folder is marked if it is new or predates markers. It is neither if it was
-        `marked` before (its disk is unmounted), or if it holds copies and was not `used` by this
-        owner. Raises TierIo if the marker is missing, or TierRefused if it names another owner.
+        `marked` says that the folder has had a marker before, and `used` that this owner has used
+        the folder. A missing marker is written only if the folder is new or predates markers. So
+        none is written if the folder was `marked` (its disk is unmounted), or if it holds copies
+        and was not `used`. Raises TierIo if the marker is missing, or TierRefused if it names
+        another owner.
 
         A node claims its disk once it knows its cluster. Until then, `release` should raise TierIo.
         """
@@ -226,18 +226,15 @@ class FolderTier(ByteTier, Protocol):
         ...
 
 
-# ---- what all tiers check in the same way
-
-
 def same_bytes(one: Spec, other: Spec) -> bool:
-    """Whether two specs describe the same bytes; the advisory fields may differ."""
+    """Return whether two specs describe the same bytes. Their advisory fields may differ."""
     return one is other or (
         one.group == other.group and one.sizes == other.sizes and one.checksum == other.checksum
     )
 
 
 def check_blocks(instance: Instance, spec: Spec, blocks: Sequence[int]) -> None:
-    """Raises TierRefused unless every index is one of the spec's blocks."""
+    """Raise TierRefused unless every index in `blocks` is a block of the spec."""
     count = len(spec.sizes)
     for block in blocks:
         if not 0 <= block < count:
@@ -247,9 +244,9 @@ def check_blocks(instance: Instance, spec: Spec, blocks: Sequence[int]) -> None:
 def check_write(
     instance: Instance, spec: Spec, blocks: Sequence[int], checksums: Sequence[int], data: Payload
 ) -> list[memoryview]:
-    """The buffers of a write as flat byte views, one per block.
+    """Validate the arguments of a write, and return its buffers as flat byte views, one per block.
 
-    Raises TierRefused; nothing has changed then.
+    Raises TierRefused, without changing anything.
     """
     check_blocks(instance, spec, blocks)
     if not len(blocks) == len(checksums) == len(data):
@@ -270,9 +267,9 @@ def check_write(
 
 
 class DeviceBuffer:
-    """A block of a write that is still in device memory.
+    """A block to be written that is still in device memory.
 
-    The HBM tier copies `tensor`; for other tiers `flat` downloads it.
+    The HBM tier copies `tensor` directly. For other tiers, `as_byte_view` downloads it to the host.
     """
 
     def __init__(self, tensor: Any) -> None:
@@ -290,16 +287,16 @@ class DeviceBuffer:
 
 
 def flat(buffer: Any) -> memoryview:
-    """A buffer as a one-dimensional view of bytes, without a copy.
+    """Return a one-dimensional byte view of `buffer`, without copying host memory.
 
-    Raises TierRefused for what is none.
+    Raises TierRefused if `buffer` is not a C-contiguous buffer.
     """
     if type(buffer) is DeviceBuffer:
         return buffer.download()
     try:
         view = memoryview(buffer)
         if view.nbytes == 0:
-            return memoryview(b"")  # a view with a zero in its shape can't be cast
+            return memoryview(b"")  # memoryview cannot cast a view with a zero in its shape
         return view.cast("B")
     except TypeError as error:
         raise TierRefused(
@@ -310,19 +307,20 @@ def flat(buffer: Any) -> memoryview:
 def differing(
     blocks: Sequence[int], expected: Sequence[int | None], actual: Sequence[int]
 ) -> list[int]:
-    """The blocks whose checksum is not the expected one."""
+    """Return the blocks whose actual checksum differs from the expected one."""
     return [block for block, want, got in zip(blocks, expected, actual, strict=True) if want != got]
 
 
 def name_blocks(blocks: Sequence[int]) -> str:
-    """`block 3`, or `blocks 3, 4, 5`; a long list is cut."""
+    """Format block indexes as `block 3` or `blocks 3, 4, 5`, truncating a long list."""
     shown = ", ".join(str(block) for block in blocks[:8]) + (", ..." if len(blocks) > 8 else "")
     return f"block{'' if len(blocks) == 1 else 's'} {shown}"
 
 
 def runs(sizes: Sequence[int], blocks: Sequence[int], bytes_max: int) -> Iterator[list[int]]:
-    """`blocks` cut into runs of ascending neighbours of at most `bytes_max` bytes (a larger block
-    is a run of its own).
+    """Split `blocks` into runs of consecutive indexes, each of at most `bytes_max` bytes.
+
+    A larger block forms a run of its own.
     """
     run: list[int] = []
     run_bytes = 0
@@ -337,18 +335,19 @@ def runs(sizes: Sequence[int], blocks: Sequence[int], bytes_max: int) -> Iterato
 
 
 class SlotLedger:
-    """Which slots of a slab are in use.
+    """A record of the slab slots that are in use.
 
-    The allocator is the node machine's; this is the second look at its work.
+    The node state machine allocates the slots. This class is an independent check of its allocator.
     """
 
     def __init__(self) -> None:
         self._used = bytearray()
 
     def claim(self, instance: Instance) -> None:
-        """Note the slots of a new instance.
+        """Mark the slots of a new instance as used.
 
-        Raises InvariantViolation if one still has the bytes of another (USE-1), or comes twice.
+        Raises InvariantViolation (USE-1) if a slot still belongs to another instance or is listed
+        twice.
         """
         for number, (first, count) in enumerate(instance.slots):
             end = first + count
@@ -364,6 +363,6 @@ class SlotLedger:
             self._used[first:end] = b"\x01" * count
 
     def drop(self, instance: Instance) -> None:
-        """Forget the slots of an instance that was claimed."""
+        """Mark the slots of a claimed instance as free."""
         for first, count in instance.slots:
             self._used[first : first + count] = bytes(count)
