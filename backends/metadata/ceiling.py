@@ -1,15 +1,17 @@
-"""A store that keeps no records (`directory.store = "memory"`): a commit is done at once, and only
-the numbers never come twice.
+"""The in-memory metadata backend (`directory.store = "memory"`), which persists no group records.
 
-    store = CeilingStore(LmdbStore(...), tell=log_it)
+A commit completes immediately. The store only guarantees that no revision is issued twice.
 
-The store inside has the meta record with a revision that no number has reached, the ceiling, which
-folders bear marks, and what was purged. That is what a restore from nothing leaves (rule 10). So
-each start is such a restore, and a directory that keeps its records can go on from there, too.
+    store = CeilingStore(LmdbStore(...), on_error=log_error)
 
-What is above the ceiling is never said. A thread writes the next ceiling while the present one is
-far away. If that fails, the directory goes on until it is there. Then a commit waits for the write,
-and fails if that does.
+The inner store holds the meta record, whose revision is the *ceiling*: an upper bound on all issued
+revisions. It also holds which folders are marked, the purges and the tenant limits. A restore from
+nothing leaves the same state (see "Directory restart and restore" in protocol.md). So each start is
+such a restore, and a directory with persistent metadata can also start from this state.
+
+The directory never reveals a revision above the ceiling. A background thread writes the next
+ceiling long before the current one is reached. If that write fails, the directory continues up to
+the current ceiling. A commit beyond it waits for the write, and fails if the write fails.
 """
 
 from __future__ import annotations
@@ -27,9 +29,11 @@ from pinfold.core.effects import MARKS, META, PURGES, RESTORED, TENANTS, Write
 from pinfold.core.evolve import evolve
 
 AHEAD: Final = 2**18
-"""How far the first ceiling of a term is above its beginning. Each later one is at least as far
-ahead, and as far again as the term has come. So a term that has lasted can go on for long without
-its disk, and no start wastes many numbers.
+"""The minimum distance from the current revision to a new ceiling.
+
+The first ceiling of a term is this far ahead. A later one is ahead by the number of revisions that
+the term has used, if that is more. So a long-running term can survive a long disk outage, and a
+restart skips few revisions.
 """
 
 Beside = Callable[[Callable[[], Outcome]], "Future[Outcome]"]
@@ -37,7 +41,7 @@ Beside = Callable[[Callable[[], Outcome]], "Future[Outcome]"]
 
 @frozen
 class _Writing:
-    """A ceiling on its way into the store inside."""
+    """A write of a new ceiling to the inner store that is in flight."""
 
     ceiling: int
     kept: dict[tuple[str, Any], Write]
@@ -45,10 +49,10 @@ class _Writing:
 
 
 class CeilingStore(MetadataStore):
-    """See the module.
+    """A metadata store that persists a revision ceiling instead of the directory's records.
 
-    `inner` belongs to it. `tell` hears why a ceiling could not be written. `beside` runs the write
-    while the directory goes on; a thread does, if nothing else is given.
+    It takes ownership of `inner`. `on_error` receives the reason when a ceiling cannot be written.
+    `run_in_background` runs such a write without blocking the directory; the default uses a thread.
     """
 
     def __init__(
@@ -66,21 +70,20 @@ class CeilingStore(MetadataStore):
         self._beside = beside or self._thread.submit
         self._claimed = 0
         self._meta = Meta("", 0, 1, 0, 0, 0)
-        """The newest that was committed."""
+        """The most recently committed meta record."""
         self._begun = 0
-        """The revision with which the term has begun."""
+        """The revision at which the current term started."""
         self._ceiling = -1
-        """As far as it is surely written; -1 before the first commit of a term."""
+        """The highest ceiling known to be durable, or -1 before the first commit of a term."""
         self._next = 0
-        """From this revision on the next ceiling is wanted."""
+        """The revision at which to start writing the next ceiling."""
         self._kept: dict[tuple[str, Any], Write] = {}
-        """Marks and purges that the store inside has not been told of."""
+        """Marks, purges and tenant limits that have not been sent to the inner store yet."""
         self._writing: _Writing | None = None
-        """One of which nobody knows what became stays here: the store inside has to be opened
-        again.
-        """
+        """The ceiling write in flight, or None.
 
-    # ---- the contract
+        A write with an unknown outcome stays here, because the inner store must be reopened.
+        """
 
     @property
     def identity(self) -> StoreIdentity:
@@ -88,9 +91,10 @@ class CeilingStore(MetadataStore):
 
     @property
     def term(self) -> int:
-        """After a write with an unknown outcome, the last term seen.
+        """The inner store's term, or the last term seen if a write had an unknown outcome.
 
-        That holds only under an exclusive lock, so a shared store raises StoreUncertain instead.
+        The last term seen is valid only under an exclusive lock, so a store that several
+        directories share raises StoreUncertain instead.
         """
         self._look()
         if self._inner.shared or self._writing is None or not self._writing.outcome.done():
@@ -102,10 +106,10 @@ class CeilingStore(MetadataStore):
         return self._inner.tables
 
     def commit(self, writes: Sequence[Write]) -> Outcome:
-        """Forget all but numbers, marks, purges and tenant limits.
+        """Keep the revision, marks, purges and tenant limits, and discard all other writes.
 
-        Not DONE if one of the last two can't be written, or a number is above the ceiling and no
-        higher one can.
+        The outcome is not DONE if a purge or tenant limit cannot be persisted, or if the revision
+        exceeds the ceiling and a higher ceiling cannot be persisted.
         """
         for write in writes:
             if write[0] == META:
@@ -127,7 +131,7 @@ class CeilingStore(MetadataStore):
         return Outcome.DONE
 
     def scan(self) -> Iterator[tuple[str, Any, Any]]:
-        """What the next term begins with."""
+        """Yield the persisted records from which the next term starts."""
         if self._writing is not None:
             self._settle(self._writing)
         for table, key, record in self._inner.scan():
@@ -149,10 +153,8 @@ class CeilingStore(MetadataStore):
         self._thread.shutdown()
         self._inner.close()
 
-    # ---- the ceiling
-
     def _write(self) -> _Writing:
-        """Begin to write the next one, unless one is on its way."""
+        """Start writing the next ceiling unless a write is in flight, and return the write."""
         if self._writing is None:
             meta = self._meta
             if self._ceiling < 0:
@@ -168,14 +170,15 @@ class CeilingStore(MetadataStore):
         return self._writing
 
     def _look(self) -> None:
-        """Has a write come to its end?"""
+        """Process the result of the ceiling write if it has finished."""
         if self._writing is not None and self._writing.outcome.done():
             self._settle(self._writing)
 
     def _settle(self, writing: _Writing) -> Outcome:
-        """Wait for the end of a write.
+        """Wait for a ceiling write to finish, and return its outcome.
 
-        After one that has failed, the next try comes half-way to the ceiling.
+        After a failure, the next attempt starts halfway between the current revision and the
+        ceiling.
         """
         outcome = writing.outcome.result()
         self.failure = self._inner.failure

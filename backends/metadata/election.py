@@ -1,9 +1,9 @@
-"""Leader election among the directories of one store in etcd.
+"""Leader election among the directories that share one metadata store in etcd.
 
-The leader rewrites c/leader several times per lease. A standby replaces it after watching it stay
-unchanged for a whole lease, on the standby's own clock and while etcd was responding. So an etcd
-outage deposes nobody. etcd's own leases are not used, because a member that stalls can revoke them
-early.
+The leader rewrites c/leader several times per lease. A standby takes over after the key has stayed
+unchanged for a whole lease, measured on the standby's own clock and only while etcd was responding.
+So an etcd outage does not depose the leader. etcd's own leases are not used, because a stalled etcd
+member can revoke them early.
 """
 
 from __future__ import annotations
@@ -18,22 +18,25 @@ from pinfold.backends.metadata.etcd_journal import CONTROL, TERM
 LEADER: Final = b"c/leader"
 STANDBYS: Final = b"c/standby/"
 RENEWALS: Final = 6
-"""Per lease."""
+"""The number of times that the leader renews its lease per lease period."""
 
 
 def clock_s() -> float:
-    """Keeps running while the host is suspended."""
+    """Return monotonic time in seconds, including time during which the host was suspended."""
     return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 
 class Election:
-    """One candidate, known to operators as `name`. One thread calls `step`; any thread may read."""
+    """One directory's participation in the election, under the `name` that operators see.
+
+    One thread calls `step`. Any thread may read the state.
+    """
 
     def __init__(self, etcd: Etcd, name: str, lease_s: float) -> None:
         self.name = name
         self.leading = False
         self.lags_ms: dict[str, int] = {}
-        """The lag that each live standby reports."""
+        """The replication lag that each live standby reports, by name."""
         self._etcd, self._lease_s = etcd, lease_s
         self._value = f"{round(1_000 * lease_s)} {os.urandom(12).hex()} {name}".encode()
         self.condition = etcd.equals(LEADER, self._value)
@@ -42,16 +45,18 @@ class Election:
         self._proof = (0, 0.0)
 
     def vouches_for(self, term_revision: int) -> bool:
-        """Whether the lease was renewed in this term so recently that no standby can have taken
-        over.
-        """
+        """Return whether this term's lease is so recent that no standby can have taken over."""
         revision, until_s = self._proof
         return revision == term_revision and clock_s() < until_s
 
     def step(self, *, candidate: bool, lag_ms: int | None = None) -> None:
-        """Renew, take over or resign. A standby publishes `lag_ms`. Raises StoreError."""
+        """Renew the lease, take over as leader, or resign.
+
+        A standby publishes `lag_ms`, unless it is None. Raises StoreError.
+        """
         etcd, timeout_s, own = self._etcd, self._lease_s / 4, STANDBYS + self.name.encode()
-        before, self._seen = self._seen, {}  # after an error, every lease starts again
+        # After an error, the observation of every lease starts over.
+        before, self._seen = self._seen, {}
         view = etcd.view(CONTROL, timeout_s)
         now, leader = clock_s(), view[LEADER]
         seen = {key: (each.mod_revision, now) for key, each in view.items()}
@@ -95,7 +100,7 @@ class Election:
 
 
 def is_in_use(etcd: Etcd, lease_s: float) -> bool:
-    """Whether any directory is running on the store. May watch it for one lease."""
+    """Return whether any directory is running on the store. May watch etcd for up to one lease."""
 
     def signs(view: View) -> dict[bytes, int]:
         return {

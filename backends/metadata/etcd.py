@@ -1,12 +1,12 @@
 """The metadata store in etcd. `etcd_journal.py` describes its keys.
 
-    with EtcdStore(Etcd(["http://127.0.0.1:2379"], "/pinfold/0"), RECORD_TYPES) as store:
+    with EtcdStore(EtcdClient(["http://127.0.0.1:2379"], "/pinfold/0"), RECORD_TYPES) as store:
         store.fence(store.term + 1)
         records = store.load()
 
 A commit is one transaction, conditional on the revisions of the term and of the previous commit.
-That fences a deposed writer, and makes it safe to repeat a request that timed out. Safety never
-depends on the election or on a clock.
+This condition fences a deposed writer, and makes it safe to repeat a request that timed out. Safety
+never depends on the election or on a clock.
 """
 
 from __future__ import annotations
@@ -47,11 +47,11 @@ from pinfold.core.driver import Outcome
 from pinfold.core.effects import Write
 
 BACKPRESSURE_S: Final = 0.25
-"""The longest that a commit waits for folding that has fallen behind."""
+"""The longest time that a commit waits when journal folding has fallen behind."""
 
 
 def _stamped(number: int) -> bytes:
-    """A value that no other request writes."""
+    """Encode `number` with a random nonce, so that no other request writes the same value."""
     return b"%d %s" % (number, os.urandom(12).hex().encode())
 
 
@@ -62,10 +62,11 @@ def _identity_bytes(identity: StoreIdentity, cluster_id: int) -> bytes:
 
 
 class EtcdStore(MetadataStore):
-    """The arguments are those of `LmdbStore`.
+    """A metadata store in etcd, with the same arguments as `LmdbStore`.
 
-    The caller closes `etcd`. With an `election`, only its winner can claim a term. History older
-    than `history_s` is compacted, in all of etcd. `tell` receives the errors of background work.
+    The caller closes `etcd`. With an `election`, only the leader can claim a term. History older
+    than `history_s` is compacted for the whole etcd cluster. `on_error` receives the errors of
+    background threads.
     """
 
     shared = True
@@ -135,8 +136,6 @@ class EtcdStore(MetadataStore):
             )
         return StoreIdentity(store_id, shard, owner, version, "etcd")
 
-    # ---- the contract
-
     @property
     def identity(self) -> StoreIdentity:
         return self._identity
@@ -201,14 +200,17 @@ class EtcdStore(MetadataStore):
             )
         elected = [] if self._election is None else [self._election.condition]
         revision = self._swap([etcd.unchanged(TERM, view[TERM].mod_revision), *elected], TERM, term)
-        view = self._view()  # the previous term could commit until now
+        view = self._view()  # Reread the head, because the previous term could commit until now.
         self._term, self._term_revision = term, revision
         self._head, self._head_revision = view.number(HEAD), view[HEAD].mod_revision
         if self._compactor.ident is None:
             self._compactor.start()
 
     def load(self) -> dict[str, dict[Any, Any]]:
-        """After `follow`, this reads only the latest commits, and hands over the replica."""
+        """Return all records.
+
+        After `update_replica`, read only the latest commits and give the replica to the caller.
+        """
         if self._replica is not None:
             with suppress(ScanInterrupted):
                 self.follow()
@@ -219,12 +221,10 @@ class EtcdStore(MetadataStore):
         self._closed.set()
         self._replica = None
 
-    # ---- beside the contract
-
     def follow(self) -> None:
-        """Update a standby's in-memory replica.
+        """Apply new commits to a standby's in-memory replica.
 
-        After ScanInterrupted the next call reads all records again.
+        After ScanInterrupted, the next call reads all records again.
         """
         view, codec, replica = self._view(), self._codec, self._replica
         if replica is None:
@@ -249,10 +249,8 @@ class EtcdStore(MetadataStore):
             raise
 
     def retire(self) -> None:
-        """Mark the store as an outdated copy, on which no directory starts."""
+        """Mark the store as an outdated copy, so that no directory starts on it."""
         self.etcd.txn([], [self.etcd.put(ID, _identity_bytes(self._identity, 0))])
-
-    # ---- inside
 
     def _check(self) -> None:
         if self._closed.is_set():
@@ -268,10 +266,10 @@ class EtcdStore(MetadataStore):
         return view
 
     def _swap(self, guard: list[Operation], key: bytes, number: int, *more: Operation) -> int:
-        """Set `key` under a guard that this write invalidates, and return the revision.
+        """Set `key` under a guard that this write invalidates, and return the new revision.
 
-        A refusal is checked against the key: an earlier attempt may have succeeded, and etcd may
-        apply the request that exceeds its quota.
+        If etcd rejects the transaction, the key is read back: an earlier attempt may have
+        succeeded, and etcd may apply the request that exceeds its quota.
         """
         etcd, value, unanswered = self.etcd, _stamped(number), self.etcd.unanswered
         self._uncertain, why_full = True, ""
@@ -326,16 +324,16 @@ class EtcdStore(MetadataStore):
             try:
                 seen.append((time.monotonic(), self.etcd.view(HEAD).revision))
                 if time.monotonic() - seen[0][0] >= self._history_s:
-                    with suppress(ScanInterrupted):  # already compacted
+                    with suppress(ScanInterrupted):  # etcd has already compacted this revision
                         self.etcd.call("Compact", 5.0, revision=seen.popleft()[1])
             except StoreError as error:
                 self._tell(str(error))
 
 
 def replace(etcd: Etcd, source: MetadataStore, codec: RecordCodec) -> None:
-    """Make the store in etcd a copy of `source`, with its identity and term.
+    """Replace the store in etcd with a copy of `source`, including its identity and term.
 
-    It cannot be opened until it is complete.
+    The store cannot be opened until the copy is complete.
     """
     view, term = etcd.view(CONTROL), _stamped(source.term)
     wipe = [

@@ -1,8 +1,8 @@
-"""The allowlist that directories share through etcd, so that a revoked key stays revoked after a
-failover.
+"""The allowlist that directories share through etcd.
 
-The first directory's file seeds it. After that only *edits* of a directory's file are applied, so a
-stale file has no effect.
+Sharing it keeps a revoked access key revoked after a failover. The first directory's allowlist file
+seeds the list. After that only *edits* of a directory's file are applied, so a stale file has no
+effect.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ Roles = dict[str, str]
 
 
 class SharedAllowlist:
-    """The role of each public key. `roles` is the result of the last `read`."""
+    """The role of each public key, stored in etcd. `roles` is the result of the last `read`."""
 
     def __init__(self, etcd: Etcd) -> None:
         self.roles: Roles = {}
         self.revision = 0
-        """0 until a list exists."""
+        """The etcd revision of the allowlist, or 0 until one exists."""
         self._etcd, self._lock = etcd, RLock()
 
     def read(self) -> Roles:
@@ -34,7 +34,7 @@ class SharedAllowlist:
             return self.roles
 
     def update(self, change: Callable[[Roles], Mapping[str, str]]) -> None:
-        """Apply an idempotent change atomically."""
+        """Apply the idempotent function `change` to the allowlist atomically."""
         etcd = self._etcd
         with self._lock:
             while (wanted := change(self.read())) != self.roles:
@@ -44,7 +44,7 @@ class SharedAllowlist:
                 )
 
     def merge_file(self, directory: str, file: Roles) -> None:
-        """Apply what has changed in the file of `directory` since it was last merged."""
+        """Apply the edits made to the allowlist file of `directory` since the last merge."""
         etcd, key = self._etcd, f"k/file/{directory}/".encode()
         stored = etcd.view(key)[key]
 

@@ -1,9 +1,8 @@
-"""A small synchronous client of etcd's v3 API, confined to one key prefix. The only module that
-imports gRPC.
+"""A small, synchronous, thread-safe client of etcd's v3 API, confined to one key prefix.
 
-Each member has its own channel, and a failed request moves on to the next: a shared channel would
-stay with one that hangs. Requests are retried, so every transaction must be safe to apply twice.
-Thread-safe.
+Each etcd member has its own channel, and a failed request moves on to the next member. A shared
+channel would stay connected to a member that hangs. Requests are retried, so every transaction must
+be safe to apply twice. This is the only module that imports gRPC.
 """
 
 from __future__ import annotations
@@ -38,13 +37,16 @@ PATIENCE_S: Final = 8.0
 PAGE_BYTES: Final = 500_000
 PAGE_KEYS: Final = 4_000
 SPLIT_KEYS: Final = 50_000
-"""etcd counts the whole range for every page, so a larger range is split by its next byte."""
+"""A range with more keys than this is split by the next key byte.
+
+etcd counts all keys of the range for every page, which makes large ranges slow.
+"""
 
 Message = Any
 Operation = dict[str, Any]
 
-# The fields in use, with the numbers of etcd's rpc.proto. Generated code would tie users to one
-# protobuf version.
+# The protobuf fields that this client uses, numbered as in etcd's rpc.proto. Generated code would
+# tie users to one protobuf version.
 _SCHEMA: Final = {
     "Header": "1 uint64 cluster_id, 3 int64 revision",
     "KeyValue": "1 bytes key, 3 int64 mod_revision, 5 bytes value",
@@ -106,7 +108,7 @@ _CLASSES: Final = _message_classes()
 
 
 def end_of(prefix: bytes) -> bytes:
-    """The first key after all that start with `prefix`."""
+    """Return the first key that sorts after all keys that start with `prefix`."""
     stem = prefix.rstrip(b"\xff")
     return stem[:-1] + bytes([stem[-1] + 1])
 
@@ -119,9 +121,10 @@ def _read(file: str) -> bytes | None:
 
 
 class Etcd:
-    """`endpoints` are `http://HOST:PORT` or `https://HOST:PORT`.
+    """A connection to an etcd cluster, for the keys under `prefix`.
 
-    Without a scheme, TLS is on if a certificate file is given.
+    `endpoints` are `http://HOST:PORT` or `https://HOST:PORT`. Without a scheme, TLS is enabled if a
+    certificate file is given.
     """
 
     def __init__(
@@ -167,10 +170,11 @@ class Etcd:
         for channel in self._channels:
             channel.close()
 
-    # ---- requests
-
     def attempt(self, method: str, timeout_s: float, **fields: Any) -> Message:
-        """Send one request to one member. After StoreUnreachable it may still take effect."""
+        """Send one request to one etcd member.
+
+        After StoreUnreachable, the request may still take effect.
+        """
         if self._login["name"] and not self._token and method != "Authenticate":
             self._token = self.attempt("Authenticate", 3 * timeout_s, **self._login).token
         member, token = self._member, self._token
@@ -211,9 +215,10 @@ class Etcd:
         raise StoreUnreachable(f"cannot reach {self.name}: {detail}")
 
     def call(self, method: str, timeout_s: float = REQUEST_S, **fields: Any) -> Message:
-        """Like `attempt`, with retries.
+        """Send a request, and retry while etcd is unreachable.
 
-        An error after an unanswered attempt is StoreUnreachable too, for a transaction.
+        For a transaction, any error after an unanswered attempt also raises StoreUnreachable,
+        because that attempt may have been applied.
         """
         until, retried = time.monotonic() + self.patience_s, False
         while True:
@@ -230,14 +235,12 @@ class Etcd:
             retried, timeout_s = True, timeout_s + (time.monotonic() - begun) / 4
             time.sleep(0.05)
 
-    # ---- writing
-
     def txn(
         self, conditions: Sequence[Operation], operations: Sequence[Operation], once_s: float = 0
     ) -> int:
-        """Return the transaction's revision, or 0 if a condition failed.
+        """Run a transaction, and return its revision, or 0 if a condition failed.
 
-        `once_s`: make one attempt with this timeout.
+        A nonzero `once_s` makes a single attempt with that timeout.
         """
         reply = (self.attempt if once_s else self.call)(
             "Txn", once_s or REQUEST_S, compare=conditions, success=operations
@@ -245,7 +248,7 @@ class Etcd:
         return int(reply.header.revision) if reply.succeeded else 0
 
     def unchanged(self, key: bytes, revision: int) -> Operation:
-        """A condition. Revision 0 means that the key is absent."""
+        """Build the condition that `key` was last modified at `revision` (0: is absent)."""
         return {"target": 2, "key": self._prefix + key, "mod_revision": revision}
 
     def equals(self, key: bytes, value: bytes) -> Operation:
@@ -257,10 +260,8 @@ class Etcd:
     def delete(self, key: bytes, end: bytes = b"") -> Operation:
         return {"delete": {"key": self._prefix + key, "range_end": end and self._prefix + end}}
 
-    # ---- reading
-
     def view(self, prefix: bytes, once_s: float = 0, **options: int) -> View:
-        """Read a few keys in one linearizable request."""
+        """Read the few keys under `prefix` in one linearizable request."""
         start, seen = self._prefix + prefix, self._revision
         send = self.attempt if once_s else self.call
         reply = send("Range", once_s or REQUEST_S, key=start, range_end=end_of(start), **options)
@@ -276,8 +277,9 @@ class Etcd:
     def rows(
         self, prefix: bytes, revision: int, start: bytes = b"", limit: int = 4
     ) -> Iterator[tuple[bytes, bytes]]:
-        """Keys with `prefix` from `start` on, with their values at `revision`, in order and in
-        pages.
+        """Yield the keys under `prefix` from `start` on, with their values at `revision`.
+
+        Keys are read in pages and yielded in order.
         """
         own, start = self._prefix, max(prefix, start)
         while True:
@@ -305,7 +307,10 @@ class Etcd:
 
 
 class View(dict[bytes, Message]):
-    """Keys at one revision. An absent key has an empty `value` and a `mod_revision` of 0."""
+    """A snapshot of etcd keys at one revision.
+
+    An absent key has an empty `value` and a `mod_revision` of 0.
+    """
 
     revision = 0
 
@@ -313,5 +318,5 @@ class View(dict[bytes, Message]):
         return _CLASSES["KeyValue"]()
 
     def number(self, key: bytes) -> int:
-        """The first word of the key's value."""
+        """Return the integer at the start of the key's value, or 0 if the key is absent."""
         return int(self[key].value.partition(b" ")[0] or 0)

@@ -1,11 +1,12 @@
-"""The layout of a metadata store in etcd: a journal of commits, folded into one key per record in
-the background.
+"""The key layout of a metadata store in etcd.
+
+Commits are appended to a journal, which a background thread folds into one key per record.
 
     c/id        the store's identity, and the ID of the etcd cluster that it was written to
     c/term      the highest claimed term. Every write is conditional on it
     c/head      the number of the last commit, and a nonce
     c/folded    the number of the last commit that is in r/
-    j/N,PART    commit N. A large commit has several parts, and counts once c/head names it
+    j/N,PART    commit N, in several parts if it is large. Valid once c/head reaches N
     r/KEY       a record. An empty value stands for a large record in x/HASH,PART
 
 The journal keeps a commit atomic beyond etcd's limits of 128 operations and 1.5 MiB per
@@ -49,7 +50,10 @@ def _large(key: bytes) -> bytes:
 
 
 def parts(number: int, changes: Iterable[Change]) -> list[tuple[bytes, bytes]]:
-    """The keys and values of a commit. A value's first byte says whether it is the last."""
+    """Encode commit `number` as journal keys and values, one pair per part.
+
+    The first byte of a value is 1 in the last part, and 0 otherwise.
+    """
     pieces = _pieces(seal(b"%d" % number, _CHANGES.encode(tuple(changes))))
     return [
         (_PART.pack(b"j/", number, n), bytes([n == len(pieces)]) + piece)
@@ -58,9 +62,9 @@ def parts(number: int, changes: Iterable[Change]) -> list[tuple[bytes, bytes]]:
 
 
 def commits(etcd: Etcd, view: View, after: int) -> Iterator[tuple[Change, ...]]:
-    """The commits from number `after + 1` to the view's head.
+    """Yield the commits from number `after + 1` up to the head of `view`.
 
-    Folded ones are read from etcd's history.
+    Commits that have already been folded are read from etcd's history.
     """
     views = [view]
     while views[-1].number(FOLDED) > after:
@@ -72,7 +76,7 @@ def commits(etcd: Etcd, view: View, after: int) -> Iterator[tuple[Change, ...]]:
             if after < head
             else ()
         ):
-            # An interrupted commit may have left other parts.
+            # Skip leftover parts of an interrupted commit.
             if _PART.unpack(key)[1] == after + 1 <= head:
                 pieces.append(value[1:])
                 if value[:1] == b"\1" and (body := unseal(b"%d" % (after + 1), b"".join(pieces))):
@@ -85,7 +89,7 @@ def commits(etcd: Etcd, view: View, after: int) -> Iterator[tuple[Change, ...]]:
 
 
 def records(etcd: Etcd, view: View) -> Iterator[tuple[bytes, bytes]]:
-    """All encoded records at the view's revision, in key order."""
+    """Return all encoded records at the revision of `view`, in key order."""
     recent = {
         key: value for changes in commits(etcd, view, view.number(FOLDED)) for key, value in changes
     }
@@ -103,7 +107,10 @@ def records(etcd: Etcd, view: View) -> Iterator[tuple[bytes, bytes]]:
 
 
 def write_records(etcd: Etcd, guard: Sequence[Operation], changes: Iterable[Change]) -> None:
-    """Write to r/ in as many transactions as needed. Raises StoreFenced if `guard` fails."""
+    """Write records under r/, in as many transactions as needed.
+
+    Raises StoreFenced if `guard` fails.
+    """
     large = {key[:-1] for key in etcd.view(b"x/", keys_only=True)}
     batch: list[Operation] = []
     size = 0
@@ -131,10 +138,10 @@ def write_records(etcd: Etcd, guard: Sequence[Operation], changes: Iterable[Chan
 
 
 def fold(etcd: Etcd, term_revision: int) -> bool:
-    """Move the oldest commits into r/, and return whether more are left.
+    """Fold the oldest journal commits into r/, and return whether more remain.
 
-    A delayed request cannot overwrite a newer record, because each is conditional on c/folded,
-    which every attempt rewrites first.
+    A delayed request cannot overwrite a newer record, because each request is conditional on
+    c/folded, which every attempt rewrites first.
     """
     view, in_term = etcd.view(CONTROL), etcd.unchanged(TERM, term_revision)
     begun = etcd.txn(

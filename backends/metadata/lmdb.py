@@ -1,14 +1,15 @@
-"""The store on one machine's disk: LMDB, one transaction for each commit, synced before it is
-answered.
+"""The metadata store on a local disk, in LMDB.
+
+Each commit is one transaction, which is synced before `commit` returns.
 
     with LmdbStore("state/directory-0", RECORD_TYPES, owner="directory/0") as store:
         records = store.load()
         store.fence(term)
         store.commit(writes)
 
-Three modules: this one is the contract; `lmdb_place` is the folder and the lock of its one writer;
-`lmdb_database` is the file. All tables lie in LMDB's main database, apart by the prefix of their
-keys. Keys with a leading zero byte are the store's own.
+This module implements `MetadataStore`, `lmdb_folder.py` manages the folder and its writer lock, and
+`lmdb_database.py` accesses the file. All tables share LMDB's main database and are separated by key
+prefix. Keys with a leading zero byte hold the store's own metadata.
 """
 
 from __future__ import annotations
@@ -55,35 +56,44 @@ from pinfold.core.driver import Outcome
 from pinfold.core.effects import Write
 
 MAP_BYTES: Final = 256 * 1024 * 1024
-"""The map of a new store: address space, not memory and not disk."""
+"""The memory map size of a new store. It reserves address space, not memory or disk."""
 MAP_BYTES_MAX: Final = 64 * 1024 * 1024 * 1024
-"""How far the map may grow, by doubling; beyond it a commit is answered NOT_DONE (rule 13)."""
+"""The size up to which the memory map may double. A commit that needs more returns NOT_DONE."""
 
 IDENTITY_KEY: Final = b"\0identity"
 TERM_KEY: Final = b"\0term"
 OPENS_KEY: Final = b"\0opens"
 VERSIONS_KEY: Final = b"\0versions"
 FILE_KEY: Final = b"\0file"
-"""The number of the file in its file system: a copy of the store has another one, and a backup has
-none.
+"""The key that records the data file's inode number, which reveals copies of the store.
+
+A copied file has a different inode, and a backup records none.
 """
 
 _handles: weakref.WeakSet[LmdbStore] = weakref.WeakSet()
 
 
 class LmdbStore(MetadataStore):
-    """`owner`, `shard`: whose store it must be, and for whom a new one is made; None does not care.
-    `create`: make one where there is none. `readonly`: look at a store, also while its writer
-    works, without writing or locking anything. `map_bytes`, `map_bytes_max`: see the constants.
-    `check`: as for `Shapes`. `verify`: walk through the whole file first (about 2 us a record);
-    without it a damaged file may end the process. `versions`, `migrations`: as for `RecordCodec`.
-    `copied`: go on from a copy of a store; the caller sees to it that nobody has gone on from the
-    same state (`Directory.restore`). `journal`: append large commits to a journal
-    (`lmdb_journal.py`), which writes far fewer pages.
+    """A metadata store in an LMDB file in the folder `path`.
 
-    Raises StoreMissing, StoreForeign, StoreCopied, StoreVersion, StoreDenied, StoreBusy, StoreFull,
-    StoreDamaged. None of them has changed what was there, and none waits for longer than LOCK_TRIES
-    pauses.
+    - `owner`, `shard`: the identity that an existing store must have and a new store gets. None
+      accepts any.
+    - `create`: create the store if it does not exist.
+    - `readonly`: open the store without writing or taking the writer lock, even while its writer
+      runs.
+    - `map_bytes`, `map_bytes_max`: the initial and the maximum size of the memory map.
+    - `check`: verify that each written record round-trips (see `SchemaValidator`).
+    - `verify`: check the whole file first (about 2 us per record). Without this, a corrupt file may
+      crash the process.
+    - `versions`, `migrations`: see `RecordCodec`.
+    - `copied`: accept a copy of a store. The caller must ensure that no other directory has
+      continued from the same state (`Directory.restore`).
+    - `journal`: append large commits to a journal (`lmdb_journal.py`), which writes far fewer
+      pages.
+
+    Raises StoreMissing, StoreForeign, StoreCopied, StoreVersion, StoreDenied, StoreBusy, StoreFull
+    or StoreDamaged. A failed open leaves existing data unchanged, and waits at most `LOCK_TRIES`
+    short pauses for the lock.
     """
 
     def __init__(
@@ -135,40 +145,42 @@ class LmdbStore(MetadataStore):
         try:
             if not readonly:
                 self._begin(new=found is None, copied=copied)
-            # A store whose term cannot be read is refused now, not at its first commit.
+            # Reject a store with an unreadable term now, instead of at its first commit.
             _ = self.term
         except BaseException:
             self.close()
             raise
 
     def _look(self, *, verify: bool) -> StoreIdentity | None:
-        """The identity of the store whose data are there, read with nothing written; None if its
-        creation was cut short.
+        """Read the identity of an existing store without writing to it.
+
+        Return None if the store's creation was interrupted.
         """
         readonly = self._lock is None
         alive = readonly and is_locked(self._path)
-        if not alive:  # pages change under one who takes no part in LMDB's locking
+        # An active writer would change pages during the check, which bypasses LMDB's locking.
+        if not alive:
             try:
                 inspect(self._path, whole=verify)
             except (StoreDamaged, StoreForeign):
-                alive = readonly and is_locked(self._path)  # a writer has come in between
+                alive = readonly and is_locked(self._path)  # a writer may have started meanwhile
                 if not alive:
                     raise
         value, entries = peek(self._path, IDENTITY_KEY, alive=alive)
         if value is not None:
             return read_identity(unseal(IDENTITY_KEY, value), self._path)
         if entries == 0 and self._lock is not None and not self._lock.made:
-            return None  # nothing but our lock file says whose it was to be
+            return None  # only pinfold's lock file shows that this was to become a store
         raise StoreForeign(
             f"{self._path} holds an LMDB database that is not a pinfold store; use another folder"
         )
 
     def _begin(self, *, new: bool, copied: bool) -> None:
-        """Make one durable commit at each opening.
+        """Make the durable commit that every opening for writing starts with.
 
-        An earlier writer may not have known whether its last commit was durable; after this one,
-        all that is seen now is durable, before anybody acts on it. On a full disk an existing store
-        opens for reading, and `fence` makes this commit.
+        An earlier writer may not have known whether its last commit was durable. This commit makes
+        all visible data durable before the directory acts on it. On a full disk, an existing store
+        opens for reading, and `fence` makes this commit later.
         """
         file = self._file()
         if self.is_copy and not copied:
@@ -183,7 +195,7 @@ class LmdbStore(MetadataStore):
             batch[IDENTITY_KEY] = seal(IDENTITY_KEY, identity_bytes(self._identity))
             batch[TERM_KEY] = _sealed_term(0)
         stamp = seal(VERSIONS_KEY, self._codec.stamp)
-        # One transaction: a crash leaves every record old or every record new.
+        # Migrate in one transaction, so that a crash leaves all records old or all new.
         if self._database.get(VERSIONS_KEY) != stamp:
             batch[VERSIONS_KEY] = stamp
             batch = dict(Journal(self._database).folding(batch))
@@ -198,8 +210,6 @@ class LmdbStore(MetadataStore):
 
     def _file(self) -> bytes:
         return b"%d" % (self._path / DATA_NAME).stat().st_ino
-
-    # ---- the contract
 
     @property
     def identity(self) -> StoreIdentity:
@@ -266,7 +276,8 @@ class LmdbStore(MetadataStore):
         if outcome is not Outcome.DONE:
             raise self.failure or StoreError(f"cannot claim the store in {self._path}")
         self._term = term
-        self._journal = Journal(self._database)  # the previous term could commit until now
+        # Reload the journal, because the previous term could commit until now.
+        self._journal = Journal(self._database)
 
     def close(self) -> None:
         self._database.close()
@@ -274,20 +285,17 @@ class LmdbStore(MetadataStore):
             self._lock.let_go()
             self._lock = None
 
-    # ---- beside the contract
-
     @property
     def is_copy(self) -> bool:
-        """Whether somebody has put the file there, so that others may know more than it does
-        (StoreCopied).
-        """
+        """Whether the data file is a copy, whose original may have newer state."""
         return unseal(FILE_KEY, self._database.get(FILE_KEY) or b"") not in (None, self._file())
 
     def backup(self, path: str | os.PathLike[str]) -> None:
-        """A consistent copy as a new store in the folder `path`, with the same identity and term,
-        while commits go on. Every checksum is verified on the way. It is made beside `path` and
-        renamed when it is durable, so that half a backup is never found there. Raises StoreForeign
-        if `path` exists, StoreFull, StoreDamaged.
+        """Write a consistent copy of the store to the new folder `path`, while commits continue.
+
+        The copy has the same identity and term, and every checksum is verified while copying. It is
+        built next to `path` and renamed once durable, so `path` never holds a partial backup.
+        Raises StoreForeign if `path` exists, StoreFull or StoreDamaged.
         """
         self._database.check()
         target = Path(os.path.realpath(path))
@@ -308,7 +316,8 @@ class LmdbStore(MetadataStore):
         target.parent.mkdir(parents=True, exist_ok=True)
         partial = Path(tempfile.mkdtemp(prefix=f".{target.name}.", dir=target.parent))
         try:
-            # `cp` over the original would keep its inode.
+            # Mark the backup explicitly, because `cp` over the original would keep the original's
+            # inode.
             marked = {FILE_KEY: seal(FILE_KEY, b"backup")}
             self._database.copy_to(
                 partial, lambda key, value: unseal(key, value) is not None, marked
@@ -318,13 +327,11 @@ class LmdbStore(MetadataStore):
         finally:
             shutil.rmtree(partial, ignore_errors=True)
 
-    # ---- inside
-
     def _rows(self) -> Iterator[tuple[bytes, bytes]]:
         return records(chain.from_iterable(self._database.batches()))
 
     def _encode(self, writes: Sequence[Write]) -> Batch:
-        """The last write of each key."""
+        """Encode the last write to each key as a batch."""
         codec = self._codec
         last: dict[bytes, tuple[str, Any]] = {
             codec.encode_key(table, key): (table, record) for table, key, record in writes

@@ -1,10 +1,13 @@
-"""An LMDB file as a set of byte entries: written in whole batches, read by snapshots. The only user
-of the lmdb library.
+"""An LMDB file as a map of byte strings, with atomic batch writes and snapshot reads.
 
-What LMDB leaves to its user is done here (cases C88-C92). The map is never writable, so that a full
-disk is an error and not a bus error. It grows with no transaction open; snapshots are ended first.
-A handle that was carried over a fork refuses. Files are verified without LMDB before LMDB may trust
-them. Every error of the library leaves as one of `base`.
+This is the only module that uses the lmdb library. It handles what LMDB leaves to its caller (C88
+to C92 in cases.md):
+
+- The memory map is never writable, so a full disk causes an error instead of SIGBUS.
+- The map grows only while no transaction is open, so snapshots are ended first.
+- A handle inherited through a fork rejects all calls.
+- Files are verified before LMDB opens them.
+- Every library error is translated into a `StoreError`.
 """
 
 from __future__ import annotations
@@ -52,29 +55,33 @@ except ImportError:
 
 SCAN_ROWS: Final = 256
 SCAN_BYTES: Final = 1024 * 1024
-"""A snapshot is read about this many rows, or bytes of values, at a time."""
+"""A snapshot is read in batches of about `SCAN_ENTRIES` entries or `SCAN_BYTES` bytes of values."""
 ROOM_BYTES: Final = 1024 * 1024
-"""A failure to write with less than this free is taken for a full disk: a short write has no error
-number of its own.
+"""A failed write counts as a full disk if fewer bytes than this would remain free.
+
+The error code cannot tell, because a short write has none of its own.
 """
 
 READERS_BYTES: Final = 8_192
-"""LMDB maps its reader table without allocating it, so creating it on a full disk is a bus
-error.
+"""The free space required to create LMDB's reader table.
+
+LMDB maps the table without allocating it, so creating it on a full disk causes SIGBUS.
 """
 
 CLEARED_EVERY: Final = 1_024
-"""Commits between two looks for readers that have died: the pages that one has seen are never used
-again, and the file grows.
+"""The number of commits between checks for dead readers.
+
+The pages of a dead reader's snapshot are never reused, so the file would keep growing.
 """
 
 LIBRARY: Final = 0
-"""py-lmdb's name for the LMDB of file format 0.9. Files that exist decide for themselves; new ones
-follow this.
+"""py-lmdb's `lib_version` for LMDB file format 0.9.
+
+It applies to new files. Existing files keep their own format.
 """
 
 Batch = Mapping[bytes, bytes | None]
-"""Key -> value, or None to delete."""
+"""The writes of one transaction: each key's new value, or None to delete the key."""
 
 
 class Overtaken(Exception):
@@ -86,8 +93,10 @@ class Overtaken(Exception):
 
 
 def inspect(folder: Path, *, whole: bool) -> None:
-    """Read the file without LMDB, `whole`: every page of it, unless it is as its last writer has
-    left it. Raises StoreForeign, StoreVersion, StoreDamaged.
+    """Validate the data file before LMDB opens it.
+
+    With `all_pages`, check every page, unless the file is unchanged since a clean close. Raises
+    StoreForeign, StoreVersion or StoreDamaged.
     """
     data = folder / DATA_NAME
     header = read_header(data)
@@ -98,7 +107,7 @@ def inspect(folder: Path, *, whole: bool) -> None:
         problems = verify(str(folder))
     except (lmdb.verify.VerifyError, OSError) as error:
         raise StoreDamaged(f"the store in {folder} is damaged: {error}") from error
-    # Pages that nothing refers to waste room and endanger nothing.
+    # Unreachable pages waste space but are harmless.
     problems = [problem for problem in problems if "neither reachable" not in problem]
     if problems:
         raise StoreDamaged(
@@ -108,10 +117,9 @@ def inspect(folder: Path, *, whole: bool) -> None:
 
 
 def peek(folder: Path, key: bytes, *, alive: bool) -> tuple[bytes | None, int]:
-    """The value of `key` and the number of entries, with nothing written.
+    """Return the value of `key` (None if absent) and the number of entries, without writing.
 
-    `alive`: a writer is at work, so take part in LMDB's locking; otherwise not even a lock file is
-    made.
+    With `has_writer`, take part in LMDB's locking. Otherwise not even a lock file is created.
     """
     try:
         with (
@@ -126,8 +134,9 @@ def peek(folder: Path, key: bytes, *, alive: bool) -> tuple[bytes | None, int]:
 
 
 def translated(error: Exception, folder: Path, doing: str, size: int = 0) -> StoreError:
-    """The typed error for what LMDB or the operating system said; `size`: bytes that were to be
-    written.
+    """Translate an LMDB or OS error into a `StoreError`.
+
+    `size` is the number of bytes that the failed operation tried to write.
     """
     if isinstance(error, OSError):
         return from_os_error(error, folder, doing)
@@ -155,7 +164,7 @@ def translated(error: Exception, folder: Path, doing: str, size: int = 0) -> Sto
 
 
 class _Reader:
-    """One snapshot that is being read. `cut`: it was ended because the map had to grow."""
+    """A snapshot that a scan is reading. `interrupted` is set if resizing the map ended it."""
 
     def __init__(self, transaction: Any) -> None:
         self.transaction = transaction
@@ -165,9 +174,9 @@ class _Reader:
 
 
 class Database:
-    """One open file.
+    """An open LMDB file.
 
-    Sizes in bytes. Raises StoreDenied, StoreBusy, StoreFull, StoreForeign when it cannot be opened.
+    The constructor raises StoreDenied, StoreBusy, StoreFull or StoreForeign.
     """
 
     def __init__(self, folder: Path, *, map_bytes: int, map_bytes_max: int, readonly: bool) -> None:
@@ -177,8 +186,8 @@ class Database:
         self._pid = os.getpid()
         self._uncertain = False
         self._readers: list[_Reader] = []
-        # Re-entrant: a scan that is dropped half-way may be closed by the garbage collector in the
-        # middle of a commit.
+        # Reentrant, because the garbage collector may close an abandoned scan in the middle of a
+        # commit.
         self._gate = threading.RLock()
         self._env: Any = None
         try:
@@ -193,11 +202,11 @@ class Database:
                 map_size=map_bytes,
                 readonly=readonly,
                 create=not readonly,
-                writemap=False,  # C92: with a writable map a full disk kills the process
+                writemap=False,  # with a writable map, a full disk kills the process (C92)
                 mode=0o640,
                 lib_version=LIBRARY,
             )
-            # Slots of readers that died would keep old pages from being used again.
+            # Clear the slots of dead readers, which would prevent the reuse of old pages.
             self._env.reader_check()
         except (lmdb.Error, OSError) as error:
             self.close()
@@ -208,7 +217,10 @@ class Database:
         return int(self._env.info()["map_size"])
 
     def check(self, *, writing: bool = False) -> None:
-        """Raises StoreClosed or StoreUncertain if this handle may not be used (for writing)."""
+        """Raise StoreClosed or StoreUncertain if this handle cannot be used.
+
+        With `writing`, also reject a read-only handle.
+        """
         if os.getpid() != self._pid:
             raise StoreClosed(
                 f"the store in {self.folder} was opened by process {self._pid}; reopen it in a "
@@ -225,7 +237,10 @@ class Database:
             raise StoreClosed(f"the store in {self.folder} was opened for reading only")
 
     def close(self) -> None:
-        """Idempotent. In a forked child it does nothing: what was inherited is the parent's."""
+        """Close the file. Idempotent.
+
+        Does nothing in a forked child, because the parent owns the handle.
+        """
         if os.getpid() != self._pid:
             return
         with self._gate:
@@ -237,7 +252,7 @@ class Database:
                     note_closed(self.folder)
 
     def get(self, key: bytes) -> bytes | None:
-        """Also while another thread commits: LMDB's readers wait for nobody."""
+        """Return the value of `key`, or None. Does not block while another thread commits."""
         self.check()
         try:
             with self._begin() as transaction:
@@ -246,15 +261,13 @@ class Database:
         except lmdb.Error as error:
             raise translated(error, self.folder, "read") from error
 
-    # ---- writing
-
     def write(
         self, batch: Batch, only_if: tuple[bytes, bytes] | None = None
     ) -> tuple[Outcome, StoreError | None]:
-        """All of `batch` or nothing, durable when DONE; the error says why it was not.
+        """Apply `batch` atomically, and return the outcome with the error if it is not DONE.
 
-        `only_if`: an entry that must have this value in the same transaction. Raises Overtaken,
-        StoreClosed, StoreUncertain.
+        DONE means durable. `only_if` is a key and the value that it must have in the same
+        transaction. Raises Overtaken, StoreClosed or StoreUncertain.
         """
         with self._gate:
             self.check(writing=True)
@@ -262,7 +275,7 @@ class Database:
                 try:
                     return self._write(batch, only_if)
                 except lmdb.MapResizedError:
-                    self._env.set_mapsize(0)  # another process made it larger: adopt that (C88)
+                    self._env.set_mapsize(0)  # adopt the map size that another process set (C88)
                 except lmdb.MapFullError:
                     if not self._grow():
                         limit = f"{self.map_bytes} bytes (limit {self._map_bytes_max})"
@@ -287,8 +300,7 @@ class Database:
                     else:
                         transaction.put(key, value)
             except BaseException:
-                # As a whole, before anything else: the map may not grow under an open transaction
-                # (C88).
+                # Abort first, because the map must not grow while a transaction is open (C88).
                 transaction.abort()
                 raise
         except (lmdb.MapFullError, lmdb.MapResizedError):
@@ -304,13 +316,13 @@ class Database:
         return Outcome.DONE, None
 
     def _judge(self, error: Exception, before: int, size: int) -> tuple[Outcome, StoreError]:
-        """The outcome of a commit that failed.
+        """Decide whether a failed commit is NOT_DONE or UNKNOWN.
 
-        LMDB writes the pages, syncs them, and only then writes the meta page that makes them count.
-        A failure before the meta page leaves the store as it was: the next commit writes those
-        pages anew. After a failure of the meta page LMDB refuses all that follows, and that tells
-        the two apart. The error number does not, since a full disk may answer with a short write
-        (EIO).
+        LMDB writes the data pages, syncs them, and only then writes the meta page that commits
+        them. A failure before the meta page leaves the store unchanged, and the next commit
+        overwrites those pages. After a failed meta page write, LMDB rejects all further
+        transactions, which distinguishes the two cases. The error code does not, because a full
+        disk may cause a short write (EIO).
         """
         failure = translated(error, self.folder, "write to", size)
         try:
@@ -318,14 +330,14 @@ class Database:
             if self._env.info()["last_txnid"] == before:
                 return Outcome.NOT_DONE, failure
         except lmdb.Error:
-            pass  # LMDB refuses: the meta page
+            pass  # LMDB rejects new transactions, so the meta page write failed
         self._uncertain = True
         return Outcome.UNKNOWN, StoreUncertain(f"the last commit may not be durable: {failure}")
 
     def _grow(self) -> bool:
-        """Double the map; False at the limit.
+        """Double the memory map, or return False if it is at its limit.
 
-        No writing transaction is open; snapshots are ended, since the map moves.
+        No write transaction may be open. Open snapshots are ended, because the map moves.
         """
         size = self.map_bytes
         if size >= self._map_bytes_max:
@@ -337,15 +349,14 @@ class Database:
             self._env.reader_check()
             self._env.set_mapsize(min(2 * size, self._map_bytes_max))
         except (lmdb.Error, OSError):
-            return False  # no address space: the limit came earlier than was set
+            return False  # address space ran out before the configured limit
         return True
 
-    # ---- reading
-
     def batches(self) -> Iterator[list[tuple[bytes, bytes]]]:
-        """All entries of one snapshot in key order, a bounded list at a time; commits go on in
-        between. Raises ScanInterrupted when the map had to grow, StoreDamaged when entries are
-        missing.
+        """Yield all entries of one snapshot in key order, in lists of bounded size.
+
+        Commits can proceed between lists. Raises ScanInterrupted if the map had to grow, or
+        StoreDamaged if entries are missing.
         """
         with self._gate:
             reader = self._begin_reading()
@@ -375,7 +386,7 @@ class Database:
         self.check()
         used = self._env.info()["last_pgno"] * self._env.stat()["psize"]
         if not self._readonly and not self._readers and 2 * used > self.map_bytes:
-            self._grow()  # before the snapshot, so that growth is not likely to end it
+            self._grow()  # grow now, so that growth is unlikely to interrupt the snapshot
         reader = _Reader(self._begin())
         self._readers.append(reader)
         return reader
@@ -411,18 +422,16 @@ class Database:
             reader.transaction.abort()
         self._readers.clear()
 
-    # ---- copying
-
     def copy_to(
         self,
         folder: Path,
         intact: Callable[[bytes, bytes], bool],
         replaced: Mapping[bytes, bytes] = {},
     ) -> None:
-        """Write one snapshot, durably, as a new file in the empty `folder`.
+        """Write one snapshot durably to a new file in the empty `folder`.
 
-        Raises StoreDamaged at the first entry that is not `intact`, and as `batches`. The entries
-        in `replaced` get those values.
+        Keys in `replaced` get the values given there. Raises StoreDamaged at the first entry for
+        which `intact` returns False, and the same errors as `batches`.
         """
         try:
             with lmdb.open(

@@ -1,10 +1,9 @@
-"""The folder of an LMDB store, before and beside LMDB: is there a store, whose is it, and who
-writes in it.
+"""The folder of an LMDB store: creation, identity, writer lock and clean-close marker.
 
-pinfold.lock    the one writer (`locks.py`)
+pinfold.lock    the writer lock (`locks.py`)
 data.mdb        LMDB's data
-lock.mdb        LMDB's readers
-closed          a hash of the data, from a writer that has ended in good order
+lock.mdb        LMDB's reader table
+closed          a hash of the data file, written when a writer closes cleanly
 """
 
 from __future__ import annotations
@@ -39,22 +38,23 @@ DATA_NAME: Final = "data.mdb"
 READERS_NAME: Final = "lock.mdb"
 CLOSED_NAME: Final = "closed"
 OURS: Final = frozenset((LOCK_NAME, DATA_NAME, READERS_NAME, CLOSED_NAME, "lost+found"))
-"""What the folder of a new store may hold already: our own files, if an earlier creation was cut
-short, and an empty disk's.
+"""Names that may already exist in the folder of a new store.
+
+These are the store's own files, left by an interrupted creation, and an empty disk's lost+found.
 """
 
 RESTORE_PREFIXES: Final = (".restoring", "before-")
 """Folders that `pinfold restore` creates inside the store's folder."""
 
 CLOSED_BYTES_MAX: Final = 2**31
-"""Of a larger file no note is made: to read it takes seconds."""
+"""A larger data file gets no clean-close marker, because hashing it takes seconds."""
 
 NO_ROOM: Final = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EFBIG))
 DENIED: Final = frozenset((errno.EACCES, errno.EPERM, errno.EROFS))
 
 
 def from_os_error(error: OSError, path: Path, doing: str) -> StoreError:
-    """The typed error for what the operating system said while `doing` something at `path`."""
+    """Translate an OS error during `action` on `path` into a `StoreError`."""
     what = f"cannot {doing} {path}: {error.strerror}"
     if error.errno in NO_ROOM:
         return StoreFull(f"the disk is full: {what}")
@@ -67,12 +67,10 @@ def from_os_error(error: OSError, path: Path, doing: str) -> StoreError:
     return StoreError(what)
 
 
-# ---- the one writer
-
-
 def lock(folder: Path) -> WriterLock:
-    """Raises StoreBusy, with the holder's process id, at once if it is held; StoreDenied,
-    StoreFull.
+    """Acquire the folder's writer lock without waiting.
+
+    Raises StoreBusy (with the holder's process ID), StoreDenied or StoreFull.
     """
     path = folder / LOCK_NAME
     try:
@@ -87,7 +85,7 @@ def lock(folder: Path) -> WriterLock:
 
 
 def is_locked(folder: Path) -> bool:
-    """Whether somebody writes in `folder` now. Raises StoreDenied."""
+    """Return whether a writer holds the lock of `folder`. Raises StoreDenied."""
     path = folder / LOCK_NAME
     try:
         return WriterLock.is_held(path)
@@ -95,14 +93,11 @@ def is_locked(folder: Path) -> bool:
         raise from_os_error(error, path, "open") from error
 
 
-# ---- the folder
-
-
 def prepare(folder: Path, *, create: bool) -> bool:
-    """Make sure that there is a folder in which a store is or may be made. Returns whether there is
-    data in it.
+    """Ensure that `folder` holds a store or can hold a new one, and return whether it has data.
 
-    Raises StoreMissing, StoreForeign, StoreDenied, StoreFull. Makes nothing but the folder itself.
+    Creates nothing but the folder itself. Raises StoreMissing, StoreForeign, StoreDenied or
+    StoreFull.
     """
     try:
         if not _mode(folder):
@@ -132,9 +127,9 @@ def prepare(folder: Path, *, create: bool) -> bool:
 
 
 def _mode(path: Path) -> int:
-    """0: there is nothing.
+    """Return the file mode of `path`, or 0 if it does not exist.
 
-    From Python 3.14 on, `Path.exists` says so also of what we may not look at.
+    `Path.exists` is unsuitable: since Python 3.14, it also returns False if access is denied.
     """
     try:
         return path.stat().st_mode
@@ -143,7 +138,7 @@ def _mode(path: Path) -> int:
 
 
 def free_bytes(folder: Path) -> int:
-    """Room that is left where `folder` is; very much if nobody can tell."""
+    """Return the free bytes on the file system of `folder`, or a huge number if unknown."""
     try:
         found = os.statvfs(folder)
     except OSError:
@@ -152,9 +147,7 @@ def free_bytes(folder: Path) -> int:
 
 
 def sync_folder(folder: Path) -> None:
-    """Make the names in `folder` durable: a file that was synced can still be lost with its
-    name.
-    """
+    """Make the entries of `folder` durable. Otherwise a crash can lose even a synced file."""
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)
@@ -162,23 +155,20 @@ def sync_folder(folder: Path) -> None:
         os.close(descriptor)
 
 
-# ---- a good end
-
-
 def note_closed(folder: Path) -> None:
-    """Note what the data are like when their writer ends in good order.
+    """Record the hash of the data file when its writer closes cleanly.
 
-    Without room for that the next one looks at all pages.
+    If this fails, for example on a full disk, the next open verifies all pages.
     """
     with contextlib.suppress(OSError):
         (folder / CLOSED_NAME).write_text(_digest(folder))
 
 
 def is_as_closed(folder: Path) -> bool:
-    """Whether the data are the same, to the byte.
+    """Return whether the data file is byte-identical to its state at the last clean close.
 
-    A writer changes them as it opens the store: if it dies of what it reads there, the next one
-    looks at all pages.
+    A writer modifies the file when it opens the store. So if corrupt data then crashes the writer,
+    the next open verifies all pages.
     """
     try:
         noted = (folder / CLOSED_NAME).read_text(errors="replace")
@@ -193,16 +183,13 @@ def _digest(folder: Path) -> str:
         return hashlib.file_digest(file, "sha256").hexdigest() if small else ""
 
 
-# ---- identity
-
-
 def identity_bytes(identity: StoreIdentity) -> bytes:
-    """Text, so that every later format, and a person, can read whose store it is."""
+    """Encode a store's identity as JSON, so that later formats and operators can read it."""
     return json.dumps({"pinfold": "store", **attrs.asdict(identity)}, sort_keys=True).encode()
 
 
 def read_identity(body: bytes | None, path: Path) -> StoreIdentity:
-    """Raises StoreDamaged, StoreVersion."""
+    """Decode a store's identity. Raises StoreDamaged or StoreVersion."""
     try:
         fields = json.loads(body or b"")
         if fields["format"] != STORE_FORMAT:
@@ -218,9 +205,7 @@ def read_identity(body: bytes | None, path: Path) -> StoreIdentity:
 
 
 def expect(identity: StoreIdentity, path: Path, *, owner: str | None, shard: int | None) -> None:
-    """Raises StoreForeign if the store is another's than the caller expects (None: it does not
-    care).
-    """
+    """Raise StoreForeign unless the store has the expected owner and shard. None accepts any."""
     if owner is not None and identity.owner != owner:
         raise StoreForeign(
             f"the store in {path} belongs to {identity.owner or 'an unnamed owner'}, not to {owner}"

@@ -1,9 +1,9 @@
 """A journal inside the LMDB file, which turns scattered writes into appends.
 
-LMDB rewrites a page for every changed record, and group IDs are hashes. So a large commit is stored
-as one journal entry instead, in an ordinary synced transaction. A later transaction folds all
-entries into their tables, by which time most records have been overwritten several times. Readers
-overlay the journal of their snapshot on its tables.
+LMDB rewrites a page for every changed record, and group IDs are hashes that spread over all pages.
+So a large commit is stored as one journal entry instead, in an ordinary synced transaction. A later
+transaction folds all entries into their tables, by which time most records have been overwritten
+several times. Readers overlay the journal of their snapshot on its tables.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from pinfold.backends.metadata.records import Packer, seal, unseal
 
 PREFIX: Final = b"\0journal"
 WRITES_MIN: Final = 8
-"""A smaller commit goes straight to the tables if the journal is empty."""
+"""A commit with fewer writes goes directly to the tables if the journal is empty."""
 WRITES_MAX: Final = 4_096
 BYTES_MAX: Final = 1 << 20
-"""Limits of the journal, and so of the pause that folding it causes."""
+"""The size limits of the journal, which also bound the pause while it is folded into the tables."""
 
 Row = tuple[bytes, bytes]
 _entries: Final = Packer(tuple[tuple[bytes, bytes | None], ...])
@@ -51,9 +51,9 @@ class Journal:
             self._add(_read(self._count, value), value)
 
     def transactions(self, batch: Batch) -> Iterator[Batch]:
-        """Ways to commit `batch`, the cheapest first.
+        """Yield alternative transactions that each commit `batch`, the cheapest first.
 
-        On a full disk the second may fit where the first does not.
+        On a full disk, the second may fit although the first does not.
         """
         size = sum([len(key) + len(value or b"") for key, value in batch.items()])
         is_full = self._writes + len(batch) > WRITES_MAX or self._bytes + size > BYTES_MAX
@@ -67,10 +67,11 @@ class Journal:
             yield self.folding(batch)
 
     def folding(self, batch: Batch) -> Batch:
-        """The transaction that writes the journal and then `batch` to the tables."""
+        """Return the transaction that applies the journal and then `batch` to the tables."""
         return {**self._changes, **batch} if self._count else batch
 
     def committed(self, batch: Batch, transaction: Batch) -> None:
+        """Update the in-memory journal after `transaction` has committed `batch`."""
         if (entry := transaction.get(_key(self._count))) is not None:
             self._add(batch, entry)
         elif self._count:
@@ -87,9 +88,9 @@ class Journal:
 
 
 def records(snapshot: Iterable[Row]) -> Iterator[Row]:
-    """The rows of all tables in key order.
+    """Yield the entries of all tables in key order, with the journal applied.
 
-    The store's own keys, the journal among them, sort first in `snapshot`.
+    The store's internal keys, which include the journal, sort first in `snapshot`.
     """
     rows, changes, count = iter(snapshot), dict[bytes, bytes | None](), 0
     for key, value in rows:

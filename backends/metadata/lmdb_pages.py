@@ -1,16 +1,17 @@
-"""An LMDB file, read without LMDB: is it one, of which format, and is all of it there?
+"""Checks of an LMDB file's type, format version and length that do not use LMDB itself.
 
-LMDB trusts the file that it opens. Pages are used as they lie in the map, and one beyond the end of
-the file is a bus error that ends the process. So what can be refused is refused before: here, and
-by py-lmdb's verifier, which walks through every page but looks at the first of a record's overflow
-pages only.
+LMDB trusts the file that it opens. It uses pages directly from the memory map, and a page beyond
+the end of the file causes SIGBUS. So invalid files are rejected first: by this module, and by
+py-lmdb's verifier, which visits every page but only the first of a record's overflow pages.
 
-The 0.9 format, in the machine's byte order: pages 0 and 1 are meta pages, written in turn. A meta
-page says where the trees of free pages and of entries begin; a branch page has nodes with page
-numbers, a leaf page nodes with entries; a large value lies in a run of overflow pages. Meta pages
-have no checksum. But each transaction, except the first, frees pages, and enters them last in the
-tree of free pages, under its own number. Both trees of free pages are whole: nothing that the older
-meta page needs is used again before it is itself overwritten.
+Format 0.9 uses the host's byte order. Pages 0 and 1 are meta pages, written alternately. A meta
+page holds the roots of the free-page tree and the entry tree. The nodes of a branch page hold page
+numbers, and those of a leaf page hold entries. A large value occupies consecutive overflow pages.
+
+Meta pages have no checksum, but they can be cross-checked. Each transaction except the first frees
+pages, and appends them to the free-page tree under its own ID. The free-page trees of both meta
+pages are intact, because no page that the older meta page needs is reused before that meta page is
+overwritten.
 """
 
 from __future__ import annotations
@@ -26,35 +27,41 @@ from pinfold.backends.base import StoreDamaged, StoreForeign, StoreVersion
 from pinfold.backends.metadata.lmdb_folder import from_os_error
 
 LMDB_FORMATS: Final = {1: "0.9", 2: "1.0", 3: "1.0"}
-"""LMDB's data version, as it stands in the file, to the LMDB that writes it."""
+"""The LMDB version that writes each data version found in a file's header."""
 LMDB_FORMAT: Final = "0.9"
-"""The one that this store makes and reads: every py-lmdb has it. Files of one cannot be read by the
-other.
+"""The LMDB format that this store writes and reads, because every py-lmdb release supports it.
+
+LMDB 0.9 and 1.0 cannot read each other's files.
 """
 
 PAGE_SIZES: Final = (512, 1024, 2048, 4096, 8192, 16384, 32768)
 
 _MAGIC = 0xBEEFC0DE
 _META = struct.Struct("=16xIIQQIHH32xQ4xHH32xQQQ")
-"""Magic, version, address, map size, page size; flags, depth and root of the free pages' tree, and
-of the entries'; last page, transaction.
+"""The fields of a meta page.
+
+In order: magic, version, address, map size, page size; flags, depth and root of the free-page tree;
+the same for the entry tree; last page, transaction ID.
 """
-_PAGE = struct.Struct("=QHHHH")  # number, pad, flags, end of the node pointers, begin of the nodes
-# Low and high half of a size or page number, flags or its top, size of the key.
+# The page header: page number, padding, flags, end of the node pointers, start of the nodes.
+_PAGE = struct.Struct("=QHHHH")
+# The node header: low and high half of a size or page number, flags (or the top of the page
+# number), key size.
 _NODE = struct.Struct("=HHHH")
 _BRANCH, _LEAF = 1, 2
 _BIG = 1  # the flag of a node whose value is in overflow pages
 _NOWHERE = (1 << 64) - 1  # the root of an empty tree
-# Of the two trees: the keys of free pages are integers. With others LMDB ends the process, or keeps
-# no new value.
+# The expected flags of the free-page tree (integer keys) and the entry tree. With other flags, LMDB
+# aborts the process or drops new values.
 _FLAGS = 8, 0
 
 
 @define(frozen=True)
 class Header:
-    """What the newer meta page says.
+    """The contents of the newer meta page.
 
-    `roots`: the trees of free pages and of entries. `transaction`: of the last commit.
+    `roots` are the root pages of the free-page tree and the entry tree. `transaction` is the ID of
+    the last commit.
     """
 
     page_bytes: int
@@ -64,9 +71,11 @@ class Header:
 
 
 def read_header(path: Path) -> Header:
-    """Raises StoreForeign for what is no LMDB file, StoreVersion for another LMDB's, StoreDamaged
-    where the two meta pages are not of two transactions in a row, or one is not of the transaction
-    that it names: a damaged one could otherwise put the store back to an older state in silence.
+    """Read and validate both meta pages, and return the newer one.
+
+    Raises StoreForeign if the file is not an LMDB file, or StoreVersion for another LMDB format.
+    Raises StoreDamaged if the meta pages are not from consecutive transactions, or if one does not
+    match its transaction ID. A corrupt meta page could otherwise silently roll the store back.
     """
     try:
         with path.open("rb") as file:
@@ -123,9 +132,9 @@ def read_header(path: Path) -> Header:
 
 
 def _newest_free(file: BinaryIO, root: int, depth: int, page_bytes: int) -> int | None:
-    """The last key in the tree of free pages: the transaction that has freed pages last.
+    """Return the last key of the free-page tree, or None if it cannot be read.
 
-    None if there is no such key.
+    The key is the ID of the last transaction that freed pages.
     """
     number = root
     try:
@@ -139,15 +148,15 @@ def _newest_free(file: BinaryIO, root: int, depth: int, page_bytes: int) -> int 
                 return int(struct.unpack_from("=Q", page, at + _NODE.size)[0])
             number = low | high << 16 | top << 32
     except (struct.error, ValueError):
-        pass  # it points to where no page is
+        pass  # a pointer leads to an invalid page
     return None
 
 
 def check_length(path: Path, header: Header) -> None:
-    """Raises StoreDamaged if a page that is in use lies beyond the end of the file.
+    """Raise StoreDamaged if a page in use is beyond the end of the file.
 
-    Call it after the verifier: tree pages are taken as they are. A file may be shorter than its
-    meta page says, by pages that were freed before they were written.
+    Call this after py-lmdb's verifier, because it trusts the tree pages. A valid file may be
+    shorter than its meta page states, if its last pages were freed before they were written.
     """
     needed = header.pages
     size = 0
@@ -167,7 +176,7 @@ def check_length(path: Path, header: Header) -> None:
     except OSError as error:
         raise from_os_error(error, path, "read") from error
     except struct.error:
-        pass  # a tree page is cut: all pages are needed
+        pass  # a tree page is truncated, so require the full length
     if size < needed * header.page_bytes:
         raise StoreDamaged(
             f"{path} is damaged: truncated to {size} bytes, expected {needed * header.page_bytes}"
@@ -175,7 +184,7 @@ def check_length(path: Path, header: Header) -> None:
 
 
 def _pages_of(file: BinaryIO, root: int, page_bytes: int) -> int:
-    """The number of pages that a file must have for the tree at `root` to be all there."""
+    """Return the number of pages that the file needs to contain the whole tree at `root`."""
     last = root
     waiting = [root]
     while waiting:

@@ -1,16 +1,15 @@
-"""The reference store, in memory: what every store must do, and, on command, everything that a disk
-may do instead.
+"""The in-memory reference implementation of `MetadataStore`, which can simulate disk faults.
 
-    store = MemoryStore(schema)                    every commit is durable when it is answered
-    store = MemoryStore(schema, sync=False)        commits are durable at `sync()`; `crash` may lose the later ones, from the end
-    store.inject(Fault.UNKNOWN_DONE)               the next commit happens, and nobody can tell
-    store.full = True                              no room until it is False again
-    store.crash()                                  what a power cut leaves; the handle is a freshly opened one
+    store = MemoryStore(schema)              # every commit is durable when it returns
+    store = MemoryStore(schema, sync=False)  # `crash` may lose the commits since `sync()`
+    store.inject(Fault.UNKNOWN_DONE)         # the next commit is applied but returns UNKNOWN
+    store.full = True                        # commits fail until this is False again
+    store.crash()                            # simulate a power failure and reopen the handle
 
-A `MemoryStore` is one handle on a `MemoryMedium`; `rival()` opens a second one, as no lock of a
-real disk would allow. Data are kept in plain form, keys as encoded bytes: nothing is shared with
-what came in or goes out, and a copy costs a few dictionaries of references, made when one of the
-two sides writes. Needs attrs and nothing else.
+A `MemoryStore` is one handle on a `MemoryMedium`. `rival()` opens a second handle, which the lock
+of a real store would prevent. Records are kept as plain values and keys as encoded bytes, so the
+store shares no mutable object with its callers. Copies of a store are copy-on-write: a table's
+dictionary is duplicated when either side writes to it. The only dependency is attrs.
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ from pinfold.core.effects import Write
 from pinfold.core.plain import Plain
 
 Batch = tuple[tuple[str, bytes, Plain], ...]
-"""The writes of one commit: table, key bytes without the table, plain record or None."""
+"""The writes of one commit, each as (table, key bytes without the table, plain record or None)."""
 
 Tables = dict[str, dict[bytes, Plain]]
 
@@ -50,9 +49,9 @@ class Fault(Enum):
 
 
 class MemoryMedium:
-    """What would be on the disk.
+    """The simulated disk behind a `MemoryStore`.
 
-    `tables` is what a reader sees; `durable` with the batches of `unsynced` applied gives it.
+    `tables` is the state that readers see. It equals `durable` with the `unsynced` batches applied.
     """
 
     def __init__(self, identity: StoreIdentity, tables: Sequence[str]) -> None:
@@ -61,10 +60,12 @@ class MemoryMedium:
         self.tables: Tables = {table: {} for table in tables}
         self.durable: Tables = self.tables
         self.unsynced: deque[Batch] = deque()
-        # Tables whose dictionary no other medium and no `durable` refers to.
+        # Tables that can be modified in place, because neither another medium nor `durable` shares
+        # their dictionary.
         self._owned: set[str] = set(tables)
 
     def apply(self, batch: Batch) -> None:
+        """Apply `batch` to the visible tables, first copying any table that is shared."""
         for table, key, frozen in batch:
             if table not in self._owned:
                 self.tables[table] = dict(self.tables[table])
@@ -75,21 +76,20 @@ class MemoryMedium:
                 self.tables[table][key] = frozen
 
     def mark_durable(self) -> None:
-        """All that is seen is durable."""
+        """Make the current state durable."""
         self.unsynced.clear()
         self.durable = dict(self.tables)
         self._owned.clear()
 
     def apply_unsynced(self, batch: Batch) -> None:
+        """Apply `batch` to the visible tables without making it durable."""
         if self.durable is self.tables:
             self.mark_durable()
         self.unsynced.append(batch)
         self.apply(batch)
 
     def lose(self, count: int) -> None:
-        """Go back to what is durable and the unsynced batches but the last `count`; all that is
-        then durable.
-        """
+        """Discard the last `count` unsynced batches, and make the remaining state durable."""
         kept = list(self.unsynced)[: len(self.unsynced) - count]
         self.tables = dict(self.durable)
         self._owned.clear()
@@ -137,8 +137,6 @@ class MemoryStore(MetadataStore):
         self._closed = False
         self._uncertain = False
         self.failure = None
-
-    # ---- the contract
 
     @property
     def identity(self) -> StoreIdentity:
@@ -203,8 +201,6 @@ class MemoryStore(MetadataStore):
     def close(self) -> None:
         self._closed = True
 
-    # ---- on command
-
     def inject(self, *faults: Fault) -> None:
         """Inject these faults into the next commits, one each, in order."""
         self._faults.extend(faults)
@@ -215,12 +211,14 @@ class MemoryStore(MetadataStore):
 
     @property
     def unsynced(self) -> int:
-        """How many commits a crash may lose."""
+        """The number of commits that a crash may lose."""
         return len(self._medium.unsynced)
 
     def crash(self, lost: int | None = None) -> None:
-        """Simulate a power failure: lose the last `lost` unsynced commits (all if None), each
-        atomically. The handle is reopened without a term, and pending injected faults are cleared.
+        """Simulate a power failure that loses the last `lost` unsynced commits (all if None).
+
+        Each commit is lost atomically. The handle is reopened without a term, and pending injected
+        faults are cleared.
         """
         count = self.unsynced if lost is None else lost
         if not 0 <= count <= self.unsynced:
@@ -235,12 +233,13 @@ class MemoryStore(MetadataStore):
         self._open()
 
     def rival(self) -> Self:
-        """A second handle on the same medium, as if this one's lock had been lost."""
+        """Open a second handle on the same medium, as if this handle had lost its lock."""
         return self._handle(self._medium)
 
     def copy(self) -> Self:
-        """An independent store in the same state, with this handle's term, faults and
-        uncertainty.
+        """Return an independent store with the same data and the same handle state.
+
+        The handle state includes the term, injected faults and an unknown commit outcome.
         """
         twin = self._handle(self._medium.copy())
         twin._term, twin._closed, twin._uncertain = self._term, self._closed, self._uncertain
@@ -250,15 +249,14 @@ class MemoryStore(MetadataStore):
         return twin
 
     def frozen(self) -> tuple[Any, ...]:
-        """Return the visible state as one hashable value: `(term, ((table, ((key bytes, plain
-        record), ...)), ...))`.
+        """Return the visible state as one hashable value.
+
+        Its form is `(term, ((table, ((key bytes, plain record), ...)), ...))`.
         """
         tables = self._medium.tables
         return self.term, tuple(
             (table, tuple(sorted(tables[table].items()))) for table in self.tables
         )
-
-    # ---- inside
 
     def _handle(self, medium: MemoryMedium) -> Self:
         twin = self.__class__.__new__(self.__class__)

@@ -1,9 +1,9 @@
-"""Records as bytes: `(table, key, record)` to `(key bytes, value bytes)` and back.
+"""Serialization of `(table, key, record)` to `(key bytes, value bytes)` and back.
 
-A value is 4 bytes of CRC-32 over key and body, then the body: msgpack of
-`[record version, plain form]`. The checksum covers the key, so that a value found under another key
-is damage too; LMDB and file systems check neither. Nothing that is decoded can run, and what it
-decodes to is checked against the table's class.
+A value is a 4-byte CRC-32 of the key and the body, followed by the body:
+`[record version, plain form]` in MessagePack. The checksum covers the key, so a value under the
+wrong key is also detected as corrupt; LMDB and file systems detect neither kind of corruption.
+Decoding never executes code, and each decoded record is checked against its table's class.
 """
 
 from __future__ import annotations
@@ -27,33 +27,35 @@ except ImportError:
     ) from None
 
 _LIST_OF_TWO: Final = b"\x92"
-"""How MessagePack begins one."""
+"""The MessagePack header of a two-element array."""
 
 RECORD_BYTES_MAX: Final = 16 * 1024 * 1024
-"""The largest encoded record (rule 13)."""
+"""The maximum size of an encoded record."""
 _NO_KEY: Final = bytes(KEY_BYTES_MAX + 1)
-"""What no key begins with."""
+"""A prefix that matches no key, because it is longer than any key."""
 
 Migration = Callable[[Plain], Plain]
-"""The plain form of one version of a table's record to the plain form of the next; lists stand for
-tuples in what it gets.
+"""A function that converts a record's plain form from one version to the next.
+
+Its input has lists in place of tuples.
 """
 
 MIGRATIONS: Final[Mapping[tuple[str, int], Migration]] = {
     (table, 6): lambda record: record for table in RECORD_TYPES
 }
-"""The default migrations of a directory's records. Format 7 only adds optional fields, which format
-6 would take for damage.
+"""The default migrations of a directory's records.
+
+Format 7 only adds optional fields, which a reader of format 6 would treat as corruption.
 """
 
 
 def seal(key: bytes, body: bytes) -> bytes:
-    """`body` with a checksum that ties it to `key`."""
+    """Prefix `body` with a checksum that covers both `key` and `body`."""
     return crc32(body, crc32(key)).to_bytes(4, "big") + body
 
 
 def unseal(key: bytes, value: bytes) -> bytes | None:
-    """The body that was sealed under `key`, or None if it is not that any more."""
+    """Return the body of `value`, or None if its checksum does not match `key` and the body."""
     body = value[4:]
     return (
         body
@@ -63,9 +65,12 @@ def unseal(key: bytes, value: bytes) -> bytes | None:
 
 
 class RecordCodec:
-    """`versions`: the version of the record shapes that this code has, one for all or table ->
-    version (1 where not named). `migrations`: `(table, version)` -> from that version to the next;
-    a chain of them reads an old record, a gap refuses it.
+    """An encoder and decoder of a schema's keys and records, with checksums and record versions.
+
+    `versions` gives the current record version, for all tables or per table (1 for a table that is
+    not listed). `migrations` maps `(table, version)` to the function that upgrades a record to the
+    next version. An old record is read through a chain of migrations, and rejected if the chain has
+    a gap.
     """
 
     def __init__(
@@ -91,7 +96,7 @@ class RecordCodec:
         self.stamp = " ".join(
             f"{table}={version}" for table, version in sorted(self._versions.items())
         ).encode()
-        """Identifies the record versions that this codec writes."""
+        """A string that identifies the record versions that this codec writes."""
         heads = {
             table: _LIST_OF_TWO + Packer(int).encode(version)
             for table, version in self._versions.items()
@@ -101,11 +106,11 @@ class RecordCodec:
         }
 
     def encode_key(self, table: str, key: Key) -> bytes:
-        """The full key, table included. Raises StoreUnfit."""
+        """Return the encoded key, including the table prefix. Raises StoreUnfit."""
         return self.shapes.key(table, key)
 
     def encode_value(self, key: bytes, table: str, record: Any) -> bytes:
-        """The value of `record` under the full key `key`. Raises StoreUnfit."""
+        """Return the value to store for `record` under the encoded `key`. Raises StoreUnfit."""
         body = self._readers[table][0] + self.shapes.freeze(table, record)
         if len(body) > RECORD_BYTES_MAX:
             raise StoreUnfit(
@@ -114,15 +119,17 @@ class RecordCodec:
         return seal(key, body)
 
     def decode(self, rows: Iterable[tuple[bytes, bytes]]) -> Iterator[tuple[str, Key, Any]]:
-        """`(table, key, record)` of each.
+        """Yield `(table, key, record)` for each encoded key and value.
 
-        Raises StoreDamaged, or StoreVersion for a record that no migration reaches.
+        Raises StoreDamaged, or StoreVersion for a record that cannot be migrated.
         """
         table, start, head = "", _NO_KEY, b""
         read: Callable[[bytes], Any] = unpacked
         for key, value in rows:
             name: Key
-            if key.startswith(start):  # as that of the row before: there may be a million of them
+            # Fast path: same table and key type as the previous entry. There may be a million
+            # entries.
+            if key.startswith(start):
                 name = key[len(start) :]
             else:
                 table, name = self.shapes.unkey(key)
@@ -147,7 +154,10 @@ class RecordCodec:
             yield table, name, record
 
     def migrated(self, rows: Iterable[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
-        """The rows that a migration changes, with their new values. Raises as `decode`."""
+        """Yield the keys whose values a migration changes, with their new values.
+
+        Raises the same errors as `decode`.
+        """
         for key, value in rows if self._migrations else ():
             for table, _, record in self.decode([(key, value)]):
                 if (current := self.encode_value(key, table, record)) != value:

@@ -1,10 +1,9 @@
-"""What a store may hold, the same for every store: keys as ordered bytes, records as plain values,
-both checked.
+"""Validation and encoding of keys and records, shared by all metadata stores.
 
-A key's bytes are its table's name, a zero byte, one letter for its kind, and a form whose byte
-order is the order of the values: `int` as 8 bytes with the sign turned round, a tuple of them one
-after the other, `str` as UTF-8, `bytes` as they are. Nothing here needs a library, so that a store
-in memory refuses exactly what a store on disk would.
+An encoded key is the table name, a zero byte, one letter for the key's type, and an
+order-preserving encoding of its value: `int` as 8 bytes with the sign bit flipped, a tuple as its
+concatenated ints, `str` as UTF-8, and `bytes` unchanged. This module needs no optional library, so
+the in-memory store rejects exactly the same writes as a store on disk.
 """
 
 from __future__ import annotations
@@ -21,24 +20,22 @@ from pinfold.core.plain import Convert, Plain, PlainError
 
 Key = str | bytes | int | tuple[int, ...]
 Schema = Mapping[str, Any]
-"""Table -> the class of its records: an attrs class, a union of them, or `tuple` for tuples of
-plain values.
-"""
+"""The record type of each table: an attrs class, a union of them, or `tuple` for plain values."""
 
 KEY_BYTES_MAX: Final = 511
-"""The longest encoded key, its table included: what the strictest store (LMDB) takes."""
+"""The maximum length of an encoded key with its table prefix.
+
+This is the limit of LMDB, the strictest store.
+"""
 
 _SIGN = 1 << 63
 _INT = struct.Struct(">Q")
 
 
-# ---- keys
-
-
 def encode_key(key: Key) -> bytes:
-    """The ordered bytes of `key`, without its table.
+    """Encode `key` as order-preserving bytes, without a table prefix.
 
-    Raises StoreUnfit. Bool is no key: it would come back as an int.
+    Raises StoreUnfit. A bool is rejected, because it would decode as an int.
     """
     try:
         if isinstance(key, tuple):
@@ -61,7 +58,7 @@ def _encode_int(value: Any) -> bytes:
 
 
 def decode_key(data: bytes) -> Key:
-    """The key that `encode_key` made `data` from. Raises StoreDamaged."""
+    """Decode a key that `encode_key` encoded. Raises StoreDamaged."""
     kind, body = data[:1], data[1:]
     if kind == b"b":
         return body
@@ -78,24 +75,21 @@ def decode_key(data: bytes) -> Key:
 
 
 def show(value: Any) -> str:
-    """`value` as text, short enough for a sentence."""
+    """Return `repr(value)`, truncated for use in an error message."""
     text = repr(value)
     return text if len(text) <= 80 else text[:77] + "..."
 
 
-# ---- records
-
-
 class Shapes:
-    """Keys and records of the tables of one schema.
+    """A validator and encoder for the keys and records of one schema.
 
-    `check`: take each record back out of its plain form as it goes in, and compare. It finds a
-    wrong type, an integer of more than 63 bits or a list in the place of a tuple while the writer
-    can still be blamed, and not at the next start, when the store could no longer be read. It costs
-    about twice the packing.
+    With `check`, each record is decoded again after encoding and compared with the original. This
+    catches a wrong type, an integer of more than 63 bits, or a list in place of a tuple when it is
+    written, instead of at the next start, when the store would be unreadable. It costs about twice
+    as much as encoding.
 
-    `forms`: per table what freezes a record and what thaws it; the plain form, if they are not
-    named.
+    `forms` gives each table's encode and decode functions. The default converts to and from plain
+    values.
     """
 
     def __init__(
@@ -121,11 +115,11 @@ class Shapes:
         }
 
     def prefix(self, table: str) -> bytes:
-        """What the keys of `table` begin with."""
+        """Return the prefix of all encoded keys of `table`."""
         return self._prefixes[table]
 
     def key(self, table: str, key: Key) -> bytes:
-        """The full key, table included. Raises StoreUnfit."""
+        """Return the encoded key, including the table prefix. Raises StoreUnfit."""
         try:
             data = self._prefixes[table] + encode_key(key)
         except KeyError:
@@ -140,9 +134,9 @@ class Shapes:
         return data
 
     def unkey(self, data: bytes) -> tuple[str, Key]:
-        """The table and key that `key` made `data` from.
+        """Return the table and the key that `encode_full_key` encoded as `data`.
 
-        Raises StoreDamaged, or StoreVersion for a table that is not known.
+        Raises StoreDamaged, or StoreVersion for an unknown table.
         """
         end = data.find(b"\0") + 1
         table = self._names.get(data[:end])
@@ -154,7 +148,7 @@ class Shapes:
         raise StoreVersion(f"the store has an unknown table {shown!r}, created by a newer pinfold")
 
     def freeze(self, table: str, record: Any) -> Plain:
-        """`record` in a form that shares nothing mutable with it: nested tuples, or bytes.
+        """Convert `record` to an immutable form: nested tuples, or bytes.
 
         Raises StoreUnfit.
         """
@@ -173,5 +167,5 @@ class Shapes:
         return frozen
 
     def thaw(self, table: str, frozen: Plain) -> Any:
-        """A new record from what `freeze` gave. Raises PlainError."""
+        """Build a new record from the result of `freeze_record`. Raises PlainError."""
         return self._forms[table][1](frozen)
