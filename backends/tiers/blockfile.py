@@ -1,28 +1,26 @@
-"""The format of a block file: one copy's blocks, contiguous, behind a header that says what they
-are.
+"""The block file format: a self-describing header, followed by one copy's blocks.
 
     offset 0   magic            8 bytes  b"pinfold\\n"
-               version          u16      1
+               version          u16      the value of VERSION
                reserved         u16      0
-               data_offset      u32      where the blocks start: a multiple of 4096
+               data_offset      u32      start of the blocks; a multiple of 4096
                meta_bytes       u32      length of the JSON text
-               header_checksum  u32      crc32 of everything before `data_offset`, this field taken
-                                as 0
-               data_bytes       u64      sum of the block sizes; the file ends at data_offset +
-                                data_bytes
-    offset 32  meta             JSON     {"copy", "spec" (plain form: key, sizes, checksum, ...),
-               "checksums", "manifest"}
-               zeros            up to `data_offset`
+               header_checksum  u32      CRC-32 up to `data_offset`, with this field as 0
+               data_bytes       u64      sum of the block sizes; the file ends after them
+    offset 32  meta             JSON     {"copy", "spec", "checksums", "manifest"}
+               padding          zeros    up to `data_offset`
 
-A compressed file sets the COMPRESSED bit of `version`, so that releases without compression refuse
-it. Its `data_bytes` are the stored bytes, and its meta adds "extents": the offsets and the stored
-lengths of the blocks.
+The blocks are contiguous. "spec" is the `Spec` in plain form (key, sizes, checksum, ...). Numbers
+are little-endian, and bytes in JSON are {"hex": "..."}.
 
-Numbers are little-endian; bytes in JSON are {"hex": "..."}. The header is as long for a copy before
-its checksums are known as after, so the blocks can be written first and the header last. Every bit
-of the file is under a checksum: the header under its own, the blocks under the spec's. Change
-anything here, or the fields of `Spec`, `Key` or `Layout`, or how a group id or a manifest hash is
-made (`core/ids.py`), and VERSION rises.
+A compressed file sets the COMPRESSED bit of `version`, so that releases without compression reject
+it. Its `data_bytes` counts the stored bytes, and its meta adds "extents": the offsets and the
+stored lengths of the blocks.
+
+The header's length does not depend on the checksums, so the blocks can be written first and the
+header last. A checksum covers every bit of the file: the header has its own, and the blocks use the
+spec's algorithm. Raise VERSION when you change this layout, the fields of `Spec`, `Key` or
+`Layout`, or the derivation of group IDs or manifest hashes (`core/ids.py`).
 """
 
 from __future__ import annotations
@@ -45,29 +43,29 @@ MAGIC: Final = b"pinfold\n"
 VERSION: Final = 2
 COMPRESSED: Final = 0x4000
 ALIGN_BYTES: Final = 4096
-"""Blocks start on a page and sector boundary."""
+"""The alignment of the block data: a page and sector boundary."""
 
 _PREAMBLE: Final = struct.Struct("<8sHHIIIQ")
 PREAMBLE_BYTES: Final = _PREAMBLE.size
 HEADER_BYTES_MAX: Final = 64 << 20
-"""No header is longer: 64 MiB is room for the checksums of about 3 million blocks."""
+"""The maximum header size. 64 MiB holds the checksums of about 3 million blocks."""
 
 
 @define(frozen=True)
 class Geometry:
-    """Where the parts of a copy's file are, in bytes from its start."""
+    """The positions of the parts of a block file, in bytes from its start."""
 
     data_offset: int
     offsets: tuple[int, ...]
-    """Of each block."""
+    """The offset of each block."""
     file_bytes: int
     lengths: tuple[int, ...] = ()
-    """Stored length of each block, if the file is compressed."""
+    """The stored length of each block if the file is compressed, and otherwise empty."""
 
 
 @define(frozen=True)
 class Header:
-    """What a published file says of itself."""
+    """The decoded header of a published block file."""
 
     copy: CopyId
     spec: Spec
@@ -77,8 +75,10 @@ class Header:
 
 
 def geometry(copy: CopyId, spec: Spec, *, compressed: bool = False) -> Geometry:
-    """The geometry follows from the copy id and the spec alone; `file_bytes` is what the copy takes
-    on disk. A compressed file starts with empty blocks and grows as they are written.
+    """Compute the layout of a copy's block file from its copy ID and spec.
+
+    `file_bytes` is the copy's size on disk. A compressed file starts with empty blocks and grows as
+    they are written.
     """
     widest = [INT_MAX] * len(spec.sizes)
     longest = _meta(copy, spec, widest, bytes(16), (widest, widest) if compressed else ())
@@ -101,7 +101,7 @@ def encode(
     manifest: bytes,
     where: Geometry | None = None,
 ) -> bytes:
-    """The header, padded to `data_offset`."""
+    """Encode a block file's header, padded to `data_offset`."""
     where = where or geometry(copy, spec)
     data_offset, data_bytes = where.data_offset, where.file_bytes - where.data_offset
     version = VERSION | COMPRESSED if where.lengths else VERSION
@@ -118,9 +118,9 @@ def encode(
 
 
 def header_bytes(name: str, preamble: bytes) -> int:
-    """How many bytes of file `name` to read for `decode`, from its first PREAMBLE_BYTES.
+    """Return the length of the header of file `name`, given its first `PREAMBLE_BYTES` bytes.
 
-    Raises TierCorrupt for what is no block file, TierRefused for another format version.
+    Raises TierCorrupt if it is not a block file, or TierRefused for another format version.
     """
     magic, version, _, data_offset, meta_bytes, _, _ = _PREAMBLE.unpack(preamble)
     if magic != MAGIC:
@@ -138,8 +138,9 @@ def header_bytes(name: str, preamble: bytes) -> int:
 
 
 def decode(name: str, header: bytes, file_bytes: int) -> Header:
-    """The header of file `name`, checked as far as can be without the blocks. Raises
-    TierCorrupt.
+    """Decode and validate the header of file `name`, without reading its blocks.
+
+    Raises TierCorrupt.
     """
     _, _, _, data_offset, meta_bytes, header_checksum, data_bytes = _PREAMBLE.unpack_from(header)
     bare = bytearray(header)
@@ -192,7 +193,7 @@ def _meta(
 
 
 def _hex(value: Any) -> dict[str, str]:
-    # Json asks for bytes only: the plain form has nothing else that it does not know.
+    # `json` calls this only for bytes, the one type in the plain form that it cannot encode.
     return {"hex": value.hex()}
 
 

@@ -1,9 +1,9 @@
-"""A shared store in an S3-compatible bucket, with the object names and format of a folder.
+"""A shared store in an S3-compatible bucket, with the same file names and format as a folder.
 
-A bucket has no locks, so deletions are fenced by ordering. A deleting node writes an intent and
-then reads the fence; an adopting term writes the fence and then reads the intent. At least one sees
-the other: the deletion is skipped or the object is not adopted. The intent has the name of an
-unpublished file, so garbage collection removes one that is left behind.
+A bucket has no locks, so deletions are fenced by ordering. A deleting node writes an intent object
+and then reads the fence. A term that adopts objects writes the fence and then reads the intent. At
+least one sees the other's write, so either the deletion is skipped or the object is not adopted.
+The intent has the name of an unpublished file, so garbage collection removes a leftover intent.
 """
 
 from __future__ import annotations
@@ -27,17 +27,20 @@ STARTUP_S: Final = 3.0
 
 
 class BucketStore(SharedStore):
-    """The store at `s3://bucket/prefix`. Opening it sends no request."""
+    """The shared store at `s3://bucket/prefix`. Opening it sends no request."""
 
     run_bytes = PARALLEL * RANGE_BYTES
 
     def __init__(self, url: str, *, compress: bool = False) -> None:
         self._objects = Objects(url)
         super().__init__(self._objects, compress=compress)
-        self._headers = lru_cache(64)(self._read_header)  # objects are immutable
+        # Headers can be cached because objects are immutable.
+        self._headers = lru_cache(64)(self._read_header)
         self._may_mark = self._was_used = False
 
     def check(self, timeout_s: float = STARTUP_S, *, write: bool = False) -> str:
+        """Test read access, and write access if `write`, and return the ownership marker."""
+
         def probe() -> str:
             self._fenced(0)
             if write:
@@ -61,8 +64,10 @@ class BucketStore(SharedStore):
             ) from None
 
     def _open(self) -> None:
+        """Check that the store is open, and write its ownership marker if that is still pending."""
         super()._open()
-        if self._may_mark:  # here, because the bucket may be unreachable during `claim`
+        # Write the ownership marker here, because the bucket may be unreachable during `claim`.
+        if self._may_mark:
             if not self._objects.marked() and (
                 self._was_used or not any(map(parse_name, self._objects.walk()))
             ):
@@ -77,9 +82,9 @@ class BucketStore(SharedStore):
         return self._headers(copy)
 
     def fence(self, shard: int, term: int) -> None:
-        """See `FencedStore`.
+        """Block deletions by terms before `term` (see `FencedStore`).
 
-        Each term has its own object, so a delayed write cannot lower the fence.
+        Each term has its own fence object, so a delayed write cannot lower the fence.
         """
         self._vouch()
         if (current := self._fenced(shard)) > term:
@@ -95,20 +100,22 @@ class BucketStore(SharedStore):
         self.release_in(0, instance)
 
     def release_in(self, term: int, instance: Instance) -> None:
-        """See `FencedStore`."""
+        """Delete the object unless a term after `term` has fenced the store (see `FencedStore`)."""
         copy, intent = instance.copy, partial_name(instance.copy)
         self._writing.pop(copy, None)
-        self._objects.discard(intent)  # first, so that an outage retains no memory
+        # Free the staged data first, so that an outage does not keep it in memory.
+        self._objects.discard(intent)
         self._vouch()
         if term:
             self._objects.put(intent)
             if term < self._fenced(copy.shard):
-                return  # the intent stays: another node may have passed this check
+                return  # keep the intent, because another node may have passed this check
         self._objects.remove(published_name(copy))
         self._objects.remove(intent)
         self._headers.cache_clear()
 
     def adoptable(self, copies: Sequence[CopyId]) -> Iterator[Found | None]:
+        """Yield each object's metadata, or None if it is unusable or has a deletion intent."""
         return parallel(
             lambda copy: (
                 None if self._objects.exists(partial_name(copy)) else header_of(self, copy)

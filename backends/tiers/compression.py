@@ -1,6 +1,6 @@
 """Lossless compression of single blocks.
 
-A block that does not shrink is stored unchanged, which its length shows.
+A block that does not shrink is stored unchanged. Readers recognize it by its stored length.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ def compress(blocks: list[memoryview]) -> list[memoryview]:
 
 def decompress(name: str, stored: memoryview, size: int) -> memoryview:
     try:
-        if zstandard.frame_content_size(stored) != size:  # a corrupt length must not be allocated
+        # Check first, so that a corrupt length cannot cause a huge allocation.
+        if zstandard.frame_content_size(stored) != size:
             raise TierCorrupt(f"a compressed block of {name} has the wrong length")
         return memoryview(zstandard.ZstdDecompressor().decompress(stored))
     except zstandard.ZstdError as error:

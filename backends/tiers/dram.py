@@ -1,11 +1,10 @@
-"""The DRAM tier: a slab of slots, copied with numpy. The only module of this layer that imports
-numpy.
+"""The DRAM tier: a slab of slots in shared memory.
 
-`shared` is a descriptor by which other processes may read what is sealed (`slab.py`).
+Other processes can read sealed instances through the file descriptor `shared_fd` (see `slab.py`).
 
-numpy's copies release the GIL (a memoryview slice does not, and stalls every thread for as long as
-the copy takes). The first touch of a page costs more than the copy that follows, so a thread
-touches the slab from the start on.
+Large copies use numpy, which releases the GIL. A memoryview assignment keeps the GIL and stalls
+every thread until the copy ends. The first access to a page costs more than the copy itself, so a
+background thread prefaults the slab at startup. This is the only tier module that imports numpy.
 """
 
 from __future__ import annotations
@@ -30,32 +29,31 @@ from pinfold.core.ids import SLOT_BYTES, CopyId, NodeName, Runs
 from pinfold.core.requests import Payload
 
 HEADROOM: Final = 64
-"""Before the copy of a block, for whoever sends it on and has to say what it is."""
+"""Spare bytes before a loaded block, into which the transport writes its message header."""
 
 
 HELD_BYTES_MAX: Final = 2**18
-"""So much is copied sooner than the lock is given up and had again."""
+"""Copies up to this size keep the GIL, because releasing and reacquiring it would take longer."""
 
 POPULATE_WRITE: Final = 23
-"""MADV_POPULATE_WRITE, of Linux 5.14 and later: pages get their memory, and what is in them
-stays.
-"""
+"""The `madvise` flag that faults pages in without changing their contents (Linux 5.14+)."""
 TOUCH_BYTES: Final = 2**24
 
 
 def address(array: numpy.ndarray[Any, Any]) -> int:
-    return int(array.__array_interface__["data"][0])  # `ctypes.data` takes ten times as long
+    return int(array.__array_interface__["data"][0])  # `ctypes.data` is ten times slower
 
 
 class Roomy(numpy.ndarray[Any, Any]):
-    """Copies of blocks, with nobody's bytes in its first `headroom`: a wire need not copy them
-    again to label them.
+    """A buffer of loaded blocks whose first `headroom` bytes are unused.
+
+    The transport writes its header there, so that it need not copy the blocks again.
     """
 
     headroom = HEADROOM
 
     def is_all(self, blocks: Sequence[Any]) -> bool:
-        """Whether `blocks` are all that is in here, one after the other."""
+        """Return whether `blocks` are exactly this buffer's contents, contiguous and in order."""
         at = begin = address(self)
         at += HEADROOM
         for block in blocks:
@@ -66,16 +64,15 @@ class Roomy(numpy.ndarray[Any, Any]):
 
 
 class InPlace(tuple[None, ...]):
-    """The payload of a write whose bytes were received straight into its slots."""
+    """The payload of a write whose bytes were received directly into the instance's slots."""
 
 
 class DramTier(VolatileTier):
-    """The blocks of an instance lie one after the other in `instance.slots`, each from the
-    beginning of a slot.
+    """A tier that stores an instance's blocks consecutively in `instance.slots` of a DRAM slab.
 
-    Which slots an instance gets is the node machine's decision; a slot that still has another
-    instance's bytes is refused loudly (`InvariantViolation` USE-1). Raises TierRefused for slots
-    outside the slab, or not as many as the blocks need.
+    Each block starts at a slot boundary. The node state machine assigns the slots. A slot that
+    still belongs to another instance raises `InvariantViolation` (USE-1). Slots outside the slab,
+    or the wrong number of slots for the blocks, raise TierRefused.
     """
 
     def __init__(self, slots: int, node: str = "") -> None:
@@ -98,10 +95,10 @@ class DramTier(VolatileTier):
     def expose(
         self, instance: Instance, spec: Spec, blocks: Sequence[int]
     ) -> tuple[list[memoryview], Payload]:
-        """Writable views of blocks of an unsealed instance, and the payload to `write` once they
-        are filled.
+        """Return writable views of blocks of an unsealed instance, for zero-copy writes.
 
-        The caller must stop using the views before the instance is verified or released.
+        Also return the payload to pass to `write` once the views are filled. The caller must stop
+        using the views before the instance is verified or released.
         """
         where, room = (
             self._where.get((instance.copy, instance.slots)) or pieces_of(instance, spec),
@@ -165,7 +162,7 @@ class DramTier(VolatileTier):
         return self._take(instance, (block,), (size,))[0]
 
     def _take(self, instance: Instance, blocks: Sequence[int], sizes: Sequence[int]) -> Payload:
-        """What lies together is copied together."""
+        """Copy blocks out of the slab, with one copy operation per contiguous range."""
         where = self._where[instance.copy, instance.slots]
         found = numpy.empty(HEADROOM + sum(sizes), dtype=numpy.uint8).view(Roomy)
         at = HEADROOM
@@ -196,18 +193,22 @@ class DramTier(VolatileTier):
         self.let_go()
 
     def let_go(self) -> None:
-        """The memory is free when the last process has let go of it."""
+        """Drop this process's references to the shared memory.
+
+        The kernel frees the memory once every process has done so.
+        """
         if self.shared >= 0:
             os.close(self.shared)
             self.shared = -1
             del self._slab, self._shown
 
     def _touch(self, memory: mmap) -> None:
-        """Through ctypes, since `mmap.madvise` keeps the interpreter's lock.
+        """Fault in the slab's pages at low priority.
 
-        An older kernel refuses: pages are touched later.
+        Uses ctypes because `mmap.madvise` keeps the GIL. An older kernel rejects the call, and
+        pages are then faulted in on first use.
         """
-        # Whoever needs a page now touches it himself.
+        # Low priority is safe: a thread that needs a page sooner faults it in itself.
         os.setpriority(os.PRIO_PROCESS, get_native_id(), 19)
         advise, first = ctypes.CDLL(None).madvise, ctypes.c_char.from_buffer(memory)
         at, end = ctypes.addressof(first), ctypes.addressof(first) + len(memory)
@@ -223,7 +224,10 @@ _tiers: Final[WeakSet[DramTier]] = WeakSet()
 
 
 def _after_fork_in_child() -> None:
-    """A child has no use for a tier, and would keep its memory after its parent has closed it."""
+    """Drop the inherited slabs in a forked child.
+
+    The child would otherwise keep their memory allocated after the parent closes them.
+    """
     for tier in _tiers:
         tier.let_go()
 

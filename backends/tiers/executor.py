@@ -1,13 +1,11 @@
-"""Byte work: runs the transfers that the node machine asks for on its tiers, and gives their
-completions back as events.
+"""Executors of storage I/O: they run a node's transfers on its tiers and return completion events.
 
-Two implementations of the driver's `ByteWork` port. `InlineByteWork` does everything at once, in
-the caller's thread. `ThreadedByteWork` gives the work that waits for a disk or a store to a few
-workers, so that a slow tier delays only its own work (rule 14). Both tell completions only through
-`poll`, so the machine is never entered from inside its own step.
+Both implement the driver's `ByteWork` port. `InlineExecutor` runs each transfer immediately in the
+caller's thread. `ThreadedExecutor` passes transfers that wait for a disk or a shared store to
+worker threads, so that a slow tier delays only its own transfers. Both deliver completions only
+through `poll`, so the state machine is never reentered from its own step.
 
-What a tier raises becomes `WorkFailed`. Anything else that is raised is a bug of ours, and `poll`
-raises it again.
+A `TierError` becomes a `WorkFailed` event. Any other exception is a bug, and `poll` re-raises it.
 """
 
 from __future__ import annotations
@@ -44,18 +42,18 @@ from pinfold.core.ids import CopyId, NodeName, Reason, Tier
 
 _ON_ONE_INSTANCE: Final = (StoreBlocks, VerifyInstance, ReleaseInstance, LoadBlocks)
 RUN_RELEASES: Final = 16
-"""SSD releases that complete together, and so share one report and one commit."""
+"""The maximum number of SSD releases in a batch, which share one report and one commit."""
 RUN_BYTES: Final = 32 << 20
 RUN_JOBS: Final = 64
-"""Limits of the writes that share one sync."""
+"""The limits of a batch of SSD writes that share one sync."""
 YIELD_S: Final = 0.002
 _DUE: Final = attrgetter("due_ns")
 
 
 class InlineByteWork:
-    """Does work as it is submitted.
+    """An executor that runs each transfer when it is submitted.
 
-    Completions wait for `poll`; those of a delayed `MemoryTier` wait for its `resume` too.
+    Completions are returned by `poll`. Those of a delayed `MemoryTier` also wait for its `resume`.
     """
 
     def __init__(
@@ -69,8 +67,9 @@ class InlineByteWork:
     def without_bytes(
         cls, tiers: Iterable[Tier], stores: Mapping[NodeName, ByteTier] | Iterable[NodeName] = ()
     ) -> InlineByteWork:
-        """For runs that leave payloads out: a `PhantomTier` for each of `tiers` and `stores`; a
-        mapping gives stores to share.
+        """Build an executor that uses a `PhantomTier` for each tier and shared store.
+
+        If `stores` is a mapping, its existing stores are used, so that nodes can share them.
         """
         shared = (
             dict(stores)
@@ -81,18 +80,18 @@ class InlineByteWork:
 
     def submit(self, work: Transfer) -> None:
         if self._bug is not None:
-            return  # poll tells; after a bug nothing more is done to the bytes
+            return  # after a bug, do no more I/O; `poll` raises the error
         try:
             completion = self._set.run(work)
-        except Exception as error:  # noqa: BLE001  a bug: raised again, with its story, by poll
+        except Exception as error:  # noqa: BLE001  # `poll` re-raises the bug with its traceback
             self._bug = error
             return
         self._done.append((completion, self._set.touched(work)))
 
     def poll(self) -> list[Completion]:
-        """Completions since the last poll, in the order of submission.
+        """Return the completions since the last poll, in submission order.
 
-        Raises what was no tier error.
+        Re-raises any exception that was not a `TierError`.
         """
         if self._bug is not None:
             raise self._bug
@@ -109,62 +108,66 @@ class InlineByteWork:
 
     @property
     def pending(self) -> int:
-        """Completions that have not been polled yet."""
+        """The number of completions that have not been polled yet."""
         return len(self._done)
 
     def close(self) -> None:
-        """Nothing is under way between calls; the tiers are their owner's to close."""
+        """Do nothing: no I/O is in flight between calls, and the tiers' owner closes them."""
 
 
 @define(eq=False)
 class _Lane:
-    """Work that has worker threads of its own, which start with its first job."""
+    """A task queue with its own worker threads, which start with its first task."""
 
     bell: Gate
     ready: list[_Job] = field(factory=list)
-    """In order of deadline."""
+    """The tasks that can start, in deadline order."""
     is_started: bool = False
 
 
 @define(eq=False)
 class _Job:
     work: Transfer | None
-    """None once it has run: an idle worker that still names its last job must not keep that job's
-    buffers (USE-1).
+    """The transfer, or None once it has run.
+
+    An idle worker still references its last task, and must not keep that task's buffers alive
+    (USE-1).
     """
     copies: set[CopyId]
     lane: _Lane
     inline: bool
     run_bytes: int
-    """Its size if it may share a run on the SSD tier, else 0."""
+    """The task's size toward the limit of an SSD batch, or 0 if it cannot be batched."""
     store: str
     behind: int = 0
-    """The number of its copies for which other work comes first: each copy has a queue."""
+    """The number of per-copy queues in which this task still waits behind an earlier task."""
     asked_ns: int = field(factory=monotonic_ns)
     due_ns: int = 0
     is_bulk: bool = False
 
 
 class ThreadedByteWork:
-    """Work on memory tiers is done in the caller's thread, all other by `workers` threads; per
-    copy, in order of submission.
+    """An executor that runs transfers on memory tiers inline, and all others on worker threads.
 
-    Local reads and releases, local writes, and each shared store have `workers` threads each, so a
-    sync or a hung store delays no read. Writes to the SSD tier that wait together are done as one
-    run.
+    Transfers of one copy run in submission order. Local reads and releases, local writes, and each
+    shared store have `workers` threads each, so a sync or a hung store delays no read. SSD writes
+    that are queued together run as one batch.
 
-    At most `limit` jobs wait or run locally, and as many per store; one more ends at once in
-    `WorkFailed`, except a release. `fileno` becomes readable when a worker's completions wait for
-    `poll`; `wake`, if given, is called then, from its thread, and must not block. `inline` names
-    the tiers whose work never waits. `worked` hears how long each job has waited for a worker, and
-    how long it took, in us: from any thread, but never from two at once.
+    At most `limit` tasks are queued or running locally, and as many per shared store. Any further
+    task except a release fails immediately with `WorkFailed`. `inline` names the tiers whose I/O
+    never blocks.
+
+    `fileno` becomes readable when a worker has completions for `poll`. The worker then also calls
+    `wake`, if given, which must not block. `worked` receives each task's queue time and run time in
+    microseconds, from any thread but never concurrently.
     """
 
     worked: Callable[[Transfer, int, int], None] | None = None
     urgency: Callable[[Transfer], tuple[int, bool]] | None = None
-    """Gives a job's deadline in ms from now, and whether it is a bulk write. Workers take the
-    earliest deadline first. Until its deadline, a bulk write also waits while local reads are
-    queued.
+    """A function that returns a transfer's deadline in ms from now, and whether it is a bulk write.
+
+    Workers take the earliest deadline first. Until its deadline, a bulk write also waits while
+    local reads are queued.
     """
 
     def __init__(
@@ -193,25 +196,26 @@ class ThreadedByteWork:
         )
         self._has_runs = hasattr(tiers.get(Tier.SSD), "together")
         self._done: deque[Completion] = deque()
-        self._jobs: Counter[str] = Counter()  # by shared store; "" for local work
+        self._jobs: Counter[str] = Counter()  # Task counts by shared store; "" counts local tasks.
         self._bug: Exception | None = None
         self._closing = False
         self._signal = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         self._has_rung = False
-        self._owner = get_ident()  # who submits also polls
+        self._owner = get_ident()  # the submitting thread also polls
         self._lane_workers = workers
         self._workers: list[Thread] = []
 
     def fileno(self) -> int:
-        """For a poll loop: readable when a worker has something to tell.
+        """Return a file descriptor that is readable when a worker has completions for `poll`.
 
-        What `submit` did itself is there when it returns.
+        A transfer that ran inline does not signal it: its completion is ready when `submit`
+        returns.
         """
         return self._signal
 
     @property
     def pending(self) -> int:
-        """Jobs that wait or run."""
+        """The number of tasks that are queued or running."""
         return self._jobs.total()
 
     def submit(self, work: Transfer) -> None:
@@ -225,7 +229,7 @@ class ThreadedByteWork:
             if self._closing:
                 raise TierRefused("the storage I/O pool is closed")
             if self._bug is not None:
-                return  # `poll` raises it; nothing more is done to the bytes
+                return  # after a bug, do no more I/O; `poll` raises the error
             if self._jobs[job.store] >= self._limit and not isinstance(work, ReleaseInstance):
                 self._tell(
                     WorkFailed(
@@ -256,7 +260,10 @@ class ThreadedByteWork:
         self._run([job])
 
     def poll(self) -> list[Completion]:
-        """Completions since the last poll. Raises what was no tier error."""
+        """Return the completions since the last poll.
+
+        Re-raises any exception that was not a `TierError`.
+        """
         with self._gate:
             if self._bug is not None:
                 raise self._bug
@@ -270,11 +277,10 @@ class ThreadedByteWork:
         return done
 
     def close(self, timeout_s: float = 5.0) -> bool:
-        """Drop what waits, let what runs end, and stop the workers; False if one was still busy
-        after `timeout_s`.
+        """Discard queued tasks, wait for running tasks, and stop the workers.
 
-        Then the tiers may still be in use: they must stay open until another `close` says True, or
-        the process ends.
+        Return False if a worker is still busy after `timeout_s`. The tiers may then still be in
+        use, and must stay open until another `close` returns True or the process exits.
         """
         with self._gate:
             self._closing = True
@@ -291,12 +297,10 @@ class ThreadedByteWork:
                 self._signal = -1
         return ended
 
-    # -- inside --
-
     def _can_start(self, instance: Instance) -> bool:
-        """Whether work on it needs no queue.
+        """Return whether a transfer on `instance` can run immediately, without being queued.
 
-        Only the submitting thread adds to `_lines`, so this needs no lock.
+        Only the submitting thread adds to `_copy_queues`, so no lock is needed.
         """
         is_open = not self._closing and self._bug is None and self._jobs[""] < self._limit
         return (
@@ -310,7 +314,7 @@ class ThreadedByteWork:
         begun_ns = monotonic_ns()
         try:
             completion = self._set.run(work)
-        except Exception as error:  # noqa: BLE001  a bug: `poll` raises it again
+        except Exception as error:  # noqa: BLE001  # `poll` re-raises the bug
             with self._gate:
                 self._bug = error
                 self._ring()
@@ -330,7 +334,7 @@ class ThreadedByteWork:
         )
         store, run_bytes = source.place or target.place, 0
         if store and isinstance(work, ReleaseInstance):
-            # A queue of their own, so that a purge does not block reads.
+            # Releases get their own queue, so that a purge does not block reads.
             store = NodeName(f"{store}/releases")
         inline = not store and source.tier in self._inline and target.tier in self._inline
         reads = isinstance(work, (LoadBlocks, ReleaseInstance)) or target.tier < source.tier
@@ -349,9 +353,9 @@ class ThreadedByteWork:
         )
 
     def _is_only_spilled(self, load: LoadBlocks) -> bool:
-        """Whether the first job on this copy clones the same instance to a store.
+        """Return whether the first task on this copy clones the same instance to a shared store.
 
-        It only reads, so a load need not wait.
+        Such a clone only reads the instance, so the load need not wait for it.
         """
         line = self._lines.get(load.instance.copy)
         first = line[0].work if line else None
@@ -368,8 +372,8 @@ class ThreadedByteWork:
         if not lane.is_started:
             lane.is_started = True
             for _ in range(self._lane_workers):
-                # Daemons: a worker stuck in the kernel (a dead network file system) must not keep
-                # the process from ending.
+                # Daemon threads, so that a worker stuck in the kernel (on a dead network file
+                # system) cannot keep the process from exiting.
                 name = f"pinfold-bytework-{len(self._workers)}"
                 self._workers.append(
                     Thread(target=self._serve, args=(lane,), name=name, daemon=True)
@@ -400,11 +404,12 @@ class ThreadedByteWork:
         begun_ns = monotonic_ns()
         try:
             completions = self._set.run_together([job.work for job in jobs if job.work is not None])
-        except Exception as error:  # noqa: BLE001  a bug: raised again, with its story, by poll
+        except Exception as error:  # noqa: BLE001  # `poll` re-raises the bug with its traceback
             with self._gate:
                 self._bug = self._bug or error
                 self._ring()
-            # Its copies' lines stay shut: nothing more is done to bytes that a bug has touched.
+            # Leave these copies' queues blocked, so that no more I/O touches data affected by the
+            # bug.
             return
         with self._gate:
             for job, completion in zip(jobs, completions, strict=True):
@@ -412,7 +417,7 @@ class ThreadedByteWork:
                 if self.worked is not None and work is not None:
                     waited_ns = 0 if job.inline else begun_ns - job.asked_ns
                     self.worked(work, waited_ns // 1_000, (monotonic_ns() - begun_ns) // 1_000)
-                del work  # before anybody is told that it is done
+                del work  # release the buffers before the completion is delivered
                 self._jobs[job.store] -= 1
                 self._advance(job)
                 self._tell(completion)

@@ -1,9 +1,9 @@
 """Fencing of deletions in a shared store.
 
 Rebuilt metadata has no record of the deletions that were in flight, and adopts every object that it
-finds. So a term writes its number to `fence.SHARD` before it lists the store, and deletions ordered
-by earlier terms are skipped. A lock on the ownership marker makes checking and deleting one step: a
-node that stalls in between delays the adoption, and one that dies does not.
+finds. So a new term writes its number to `fence.SHARD` before it lists the store, and nodes skip
+deletions ordered by earlier terms. A lock on the ownership marker makes the check and the deletion
+atomic. A node that stalls between the two delays the adoption; a node that crashes does not.
 """
 
 from __future__ import annotations
@@ -25,28 +25,30 @@ PREFIX: Final = "fence."
 
 @runtime_checkable
 class FencedStore(Protocol):
-    """Optional methods of a shared store. Both raise TierError."""
+    """Optional fencing methods of a shared store. Both may raise TierError."""
 
     def fence(self, shard: int, term: int) -> None:
-        """Once this returns, no `release_in` of an earlier term deletes an object that the shard
-        can adopt.
+        """Block deletions by terms before `term`.
+
+        Once this returns, no `release_in` of an earlier term deletes an object that the shard can
+        adopt.
         """
 
     def release_in(self, term: int, instance: Instance) -> None:
-        """As `release`, unless a later term has fenced the store."""
+        """Release `instance` on behalf of `term`, unless a later term has fenced the store."""
 
 
 @contextmanager
 def held(folder: Path, shard: int, kind: int = fcntl.LOCK_SH) -> Iterator[int]:
-    """Yield the fencing term, which cannot change meanwhile.
+    """Lock the deletion fence and yield its term, or 0 if none is set.
 
-    Raises TierError instead of waiting for the lock.
+    The term cannot change while the lock is held. Raises TierError instead of waiting for the lock.
     """
     with mapping(f"locking the deletion fence of {folder}"), ExitStack() as stack:
         try:
             fcntl.flock(stack.enter_context((folder / MARK_NAME).open("r+b")), kind | fcntl.LOCK_NB)
         except OSError as error:
-            # Unclaimed, or a file system without locks.
+            # Continue without a lock if the folder is unclaimed or its file system has no locks.
             if error.errno not in (errno.ENOENT, errno.ENOSYS, errno.EOPNOTSUPP):
                 raise
         try:
@@ -72,7 +74,7 @@ def advance(folder: Path, shard: int, term: int) -> None:
             raise superseded(folder, current, term)
         fd = os.open(folder / f"{PREFIX}{shard}", os.O_WRONLY | os.O_CREAT, FILE_MODE)
         try:
-            # In place, so that it needs no space on a full store.
+            # Overwrite in place, which needs no free space on a full store.
             os.pwrite(fd, b"%20d\n" % term, 0)
             os.fsync(fd)
         finally:

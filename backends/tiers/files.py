@@ -1,9 +1,8 @@
-"""One directory of files: every call that a file tier makes to the operating system, with its
-failures mapped to tier errors.
+"""The system calls of a file tier on one folder, with OS errors translated into tier errors.
 
-A port, so that a test can record the calls, kill the process between two of them, or work out what
-a power loss at any point would leave behind. Names are plain file names inside the directory; every
-call is complete when it returns (short reads and writes are carried on).
+This layer is separate so that a test can record the calls, kill the process between two of them, or
+compute what a power loss at any point would leave on disk. Names are plain file names inside the
+folder. Every call is complete when it returns: short reads and writes are continued.
 """
 
 from __future__ import annotations
@@ -24,20 +23,20 @@ from pinfold.backends.tier import TierCorrupt, TierError, TierFull, TierIo, Tier
 
 NO_ROOM: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 MARK_NAME: Final = "mark"
-"""The file that says whose a directory is, in one line."""
+"""The name of the ownership marker, a one-line file that identifies the folder's owner."""
 
 IOV_MAX: Final = 512
-"""Buffers per system call; the kernel's limit is 1024."""
+"""The maximum number of buffers per system call. The kernel's limit is 1024."""
 
 AHEAD_BYTES: Final = 256 * 2**10
 
 FILE_MODE: Final = 0o600
 FOLDER_MODE: Final = 0o700
-"""The bytes are somebody's prompts: nobody but the user whose process keeps them may read them."""
+"""Owner-only permissions, because the cached data reveals users' prompts."""
 
 
 def mapped(error: OSError, what: str, *, definite: bool = True) -> TierError:
-    """The tier error for an operating-system error met while doing `what`."""
+    """Translate an OS error during `action` into a `TierError`."""
     sentence = f"{what}: {error.strerror or error}"
     if error.errno in NO_ROOM:
         return TierFull(sentence)
@@ -48,7 +47,7 @@ def mapped(error: OSError, what: str, *, definite: bool = True) -> TierError:
 
 @contextmanager
 def mapping(what: str, *, definite: bool = True) -> Iterator[None]:
-    """Let only tier errors out of a block of system calls."""
+    """Translate any OS error in the `with` block into a `TierError`."""
     try:
         yield
     except OSError as error:
@@ -56,17 +55,17 @@ def mapping(what: str, *, definite: bool = True) -> Iterator[None]:
 
 
 class Files:
-    """The files of one directory, which is made if it is not there (its parent must be).
+    """The files of one folder, which is created if necessary (its parent must exist).
 
-    A file that is being written stays open until it is published or removed: a write-back error is
-    then surely told by its fsync, and not lost with an inode that left memory in between. So open
-    files are as many as unpublished copies.
+    A file that is being written stays open until it is published or removed. Its fsync then
+    reliably reports write-back errors, which could be lost if the inode were evicted in between. So
+    there is one open file per unpublished copy.
     """
 
     def __init__(self, directory: Path) -> None:
         self.directory = Path(directory)
         self.owner = ""
-        """What the directory's mark must say, or "": nobody has asked for a mark yet."""
+        """The required content of the ownership marker, or "" if the folder is unclaimed."""
         self._writing: dict[str, int] = {}
         self._lock: WriterLock | None = None
         self._table = Lock()
@@ -77,10 +76,8 @@ class Files:
                 if not self.directory.is_dir():
                     raise TierRefused(f"{self.directory} is not a directory") from None
 
-    # -- whose it is --
-
     def marked(self) -> str:
-        """What the directory's mark says; "" if there is none."""
+        """Return the content of the ownership marker, or "" if there is none."""
         with mapping(f"reading the ownership marker of {self.directory}"):
             try:
                 with open(self._path(MARK_NAME), "rb", buffering=0) as file:
@@ -89,9 +86,9 @@ class Files:
                 return ""
 
     def put_mark(self, mark: str) -> None:
-        """Make the mark, whole and durable or not at all.
+        """Write the ownership marker atomically and durably.
 
-        Of two who do it at once the later one wins; `vouch` tells both.
+        Of two concurrent writers the later one wins, and `vouch` reports the result to both.
         """
         with mapping(f"writing the ownership marker of {self.directory}"):
             fd, half = tempfile.mkstemp(prefix=f"{MARK_NAME}.", dir=self.directory)
@@ -103,10 +100,11 @@ class Files:
         self.sync_directory()
 
     def vouch(self) -> None:
-        """What lies here speaks of what we keep only while the mark is there: a disk that is not
-        mounted looks like an empty one.
+        """Verify that the folder has this owner's marker, and is still the folder that was locked.
 
-        Raises TierIo if the mark is missing, TierRefused if it is another's.
+        Without this check, an unmounted disk would look like an empty one. Raises TierIo if the
+        marker is missing or the folder was replaced, or TierRefused if the marker names another
+        owner.
         """
         if not self.owner:
             return
@@ -135,7 +133,10 @@ class Files:
 
     @contextmanager
     def _finding(self, what: str, *, definite: bool = True) -> Iterator[None]:
-        """As `mapping`; and a file counts as lost only where the mark is there."""
+        """Translate OS errors into tier errors.
+
+        A missing file is reported as lost only if the folder's ownership marker is valid.
+        """
         try:
             with mapping(what, definite=definite):
                 yield
@@ -143,35 +144,36 @@ class Files:
             self.vouch()
             raise
 
-    # -- looking --
-
     def names(self) -> list[str]:
-        """All names in the directory, sorted.
+        """Return all names in the folder, sorted.
 
-        Raises TierIo or TierRefused if it does not show its mark.
+        Raises TierIo or TierRefused if the ownership marker is missing or wrong.
         """
         names = sorted(self.walk())
         self.vouch()
         return names
 
     def walk(self) -> Iterator[str]:
-        """The names in any order, read as they are consumed."""
+        """Yield the names in the folder lazily, in any order."""
         has_mark = False
         with self._finding(f"listing {self.directory}"), os.scandir(self.directory) as entries:
             for entry in entries:
                 has_mark |= entry.name == MARK_NAME
                 yield entry.name
-        # Asked of this very list: a disk may be mounted right after it was made.
+        # Look for the marker in this same listing, because a disk may be mounted right after it.
         if self.owner and not has_mark:
             raise self._unmarked()
 
     def start(self, name: str, length: int) -> tuple[bytes, int]:
-        """Up to `length` bytes from the start of a file, and its size."""
+        """Return up to `length` bytes from the start of a file, and the file's size."""
         size = self.size(name)
         return self.read(name, 0, min(size, length)), size
 
     def size(self, name: str) -> int:
-        """Bytes of a file. Raises TierLost if there is none, TierRefused for what is no file."""
+        """Return the size of a file in bytes.
+
+        Raises TierLost if it does not exist, or TierRefused if it is not a regular file.
+        """
         with self._finding(f"checking {name}"):
             found = os.stat(self._path(name))
         if not stat.S_ISREG(found.st_mode):
@@ -182,16 +184,16 @@ class Files:
         return os.path.lexists(self._path(name))
 
     def read(self, name: str, offset: int, length: int) -> bytes:
-        """Exactly `length` bytes from `offset`.
+        """Read exactly `length` bytes from `offset` of a file.
 
-        Raises TierCorrupt if the file ends before, TierLost if there is none.
+        Raises TierCorrupt if the file is too short, or TierLost if it does not exist.
         """
         with self.opened(name) as read:
             return read(offset, length)
 
     @contextmanager
     def opened(self, name: str) -> Iterator[Callable[[int, int], bytes]]:
-        """`read` of one file, for several times."""
+        """Open a file for several reads, and yield a `read(offset, length)` function."""
         with self._finding(f"reading {name}"):
             fd = self._writing.get(name)
             if fd is not None:
@@ -205,10 +207,11 @@ class Files:
 
     def _read_all(self, fd: int, name: str, offset: int, length: int) -> bytes:
         if length >= AHEAD_BYTES and offset:
-            # The kernel reads ahead for whoever goes on where he was, and then twice as fast.
+            # Read the preceding byte first, so that the kernel detects sequential access and reads
+            # ahead, which is twice as fast.
             os.pread(fd, 1, offset - 1)
-        # pread gives memory that nobody has zeroed before; a buffer of our own would cost a pass
-        # over it
+        # pread returns memory that was not zeroed first. A preallocated buffer would cost an extra
+        # pass over the data.
         pieces = [os.pread(fd, length, offset)]
         done = len(pieces[0])
         while done < length:
@@ -222,12 +225,10 @@ class Files:
             done += len(piece)
         return pieces[0] if len(pieces) == 1 else b"".join(pieces)
 
-    # -- changing --
-
     def create(self, name: str, size: int) -> None:
-        """A new file with `size` bytes of room.
+        """Create a file and preallocate `size` bytes.
 
-        Raises TierFull, or TierRefused if the name is taken; nothing is left then.
+        Raises TierFull, or TierRefused if the name exists. A failed call leaves no new file.
         """
         self.vouch()
         with mapping(f"creating {name}"):
@@ -248,8 +249,8 @@ class Files:
             self._writing[name] = fd
 
     def _allocate(self, fd: int, size: int) -> None:
-        # Room is taken at once, so that a full disk is told before the first block and the blocks
-        # lie together.
+        # Allocate all space now, so that a full disk is detected before the first block and the
+        # blocks are contiguous.
         try:
             if size:
                 os.posix_fallocate(fd, 0, size)
@@ -259,7 +260,7 @@ class Files:
             os.ftruncate(fd, size)
 
     def write(self, name: str, offset: int, buffers: Sequence[memoryview]) -> None:
-        """Put the buffers one behind the other from `offset` of a file that `create` made."""
+        """Write `buffers` consecutively from `offset` into a file that `create` opened."""
         fd = self._writing[name]
         queue = [view for view in buffers if view.nbytes]
         with mapping(f"writing {name}"):
@@ -272,21 +273,21 @@ class Files:
                     queue[0] = queue[0][count:]
 
     def sync(self, name: str) -> None:
-        """Make the bytes of a file that `create` made durable.
+        """Make the contents of a file that `create` opened durable.
 
-        After a failure nobody knows what is on the disk.
+        After a failure, the file's state on disk is unknown.
         """
         with mapping(f"syncing {name}", definite=False):
             os.fsync(self._writing[name])
 
     def rename(self, old: str, new: str) -> None:
-        """Give a file that `create` made its published name, atomically, and close it."""
+        """Atomically rename a file that `create` opened to its published name, and close it."""
         with self._finding(f"publishing {new}", definite=False):
             os.rename(self._path(old), self._path(new))
         self._close_file(old)
 
     def sync_directory(self) -> None:
-        """Make the names durable."""
+        """Make the folder's entries durable."""
         with mapping(f"syncing the directory {self.directory}", definite=False):
             fd = os.open(self.directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
             try:
@@ -295,7 +296,7 @@ class Files:
                 os.close(fd)
 
     def remove(self, name: str) -> bool:
-        """Delete a file; False if there was none."""
+        """Delete a file. Return False if it did not exist."""
         self._close_file(name)
         with mapping(f"deleting {name}"):
             try:
@@ -305,12 +306,10 @@ class Files:
                 return False
         return True
 
-    # -- holding the directory --
-
     def lock(self, name: str) -> None:
-        """Hold the directory for this object, against other processes and other objects.
+        """Lock the folder against other processes and other `Files` objects.
 
-        Raises TierRefused if it is held.
+        Raises TierRefused if it is already locked.
         """
         with mapping(f"locking {self.directory}"):
             try:
@@ -320,13 +319,14 @@ class Files:
                     f"{self.directory} is in use by process {held}; two processes can't share one "
                     "SSD tier"
                 ) from None
-            # Somebody else's folder: how open it is was their decision.
+            # If another user owns the folder, keep the permissions that they chose.
             with suppress(PermissionError):
                 self.directory.chmod(FOLDER_MODE)
 
     def close(self) -> None:
-        """Close what is open; unpublished files stay where they are and are deleted when the
-        directory is next opened.
+        """Close all open files and release the lock.
+
+        Unpublished files remain, and are deleted when the folder is next opened.
         """
         for name in list(self._writing):
             self._close_file(name)
@@ -335,7 +335,7 @@ class Files:
             self._lock = None
 
     def _path(self, name: str) -> str:
-        return f"{self.directory}/{name}"  # pathlib takes longer than the system call
+        return f"{self.directory}/{name}"  # pathlib would take longer than the system call
 
     def _close_file(self, name: str) -> None:
         with self._table:

@@ -1,9 +1,8 @@
-"""What the tiers on file systems share: one file per copy, written under a temporary name and
-published atomically.
+"""The base of file system tiers, which store one file per copy.
 
-Publishing is: read every block back, write the header, fsync the file, rename, fsync the directory.
-Each step rests on the one before, so at any instant a published name stands for whole, verified,
-durable bytes.
+A file is written under a temporary name and published atomically: read every block back, write the
+header, fsync the file, rename it, and fsync the folder. Each step depends on the previous one, so a
+published name always refers to complete, verified and durable data.
 """
 
 from __future__ import annotations
@@ -51,56 +50,58 @@ from pinfold.core.ids import CopyId, manifest_hash
 from pinfold.core.requests import Payload
 
 RUN_BYTES_MAX: Final = 8 << 20
-"""Neighbouring blocks are read in one go up to here; it bounds the memory of a verification."""
+"""The maximum size of one read of adjacent blocks, which bounds the memory use of verification."""
 
 _NAME: Final = re.compile(r"c(\d{1,19})\.(\d{1,19})\.(\d{1,19})\.(blocks\d*|part)")
 
 
 def published_name(copy: CopyId) -> str:
-    """`c<shard>.<revision>.<ordinal>.blocks`, from version 3 on with its number behind.
+    """Return the file name of a published copy: `c<shard>.<revision>.<ordinal>.blocks`.
 
-    What another version has published is so a foreign file: a directory frees all copies that it
-    does not know.
+    From format version 3 on, the version is appended. Files of another version then count as
+    foreign and are kept, whereas the directory would free them as unknown copies.
     """
     return f"{copy}.blocks{VERSION if VERSION > 2 else ''}"
 
 
 def partial_name(copy: CopyId) -> str:
-    """The name while blocks arrive: `c<shard>.<revision>.<ordinal>.part`"""
+    """Return the file name of an unpublished copy: `c<shard>.<revision>.<ordinal>.part`."""
     return f"{copy}.part"
 
 
 def parse_name(name: str) -> tuple[CopyId, bool] | None:
-    """`(copy id, published?)`, or None for a name that this tier never gives."""
+    """Parse a file name into `(copy ID, is published)`, or return None for a foreign name."""
     match = _NAME.fullmatch(name)
     if match is None:
         return None
     copy = CopyId(int(match[1]), int(match[2]), int(match[3]))
     published = match[4] != "part"
     exact = published_name(copy) if published else partial_name(copy)
-    # Leading zeros or another version make a foreign name.
+    # A name with leading zeros or another format version is foreign.
     return (copy, published) if exact == name else None
 
 
 @define(eq=False)
 class Writing:
-    """An unpublished copy: what has been written is known to this object alone, so nobody else can
-    go on with it.
+    """The write progress of an unpublished copy.
+
+    Only this object records which blocks were written, so no other process can resume the write.
     """
 
     spec: Spec
     geometry: Geometry
     checksums: list[int | None]
     broken: str = ""
-    """Why it can never be published: after a failed fsync a later one may succeed without the bytes
-    being there.
+    """The reason that the copy can never be published, or "" if it still can.
+
+    After a failed fsync, a later fsync may succeed although the data is not on disk.
     """
 
 
 class FileTier:
-    """A `ByteTier` over the files of one directory.
+    """A `ByteTier` over the files of one folder.
 
-    Subclasses decide about room, caching, and whose the directory is.
+    Subclasses define capacity, header caching and whether the folder is exclusive.
     """
 
     run_bytes = RUN_BYTES_MAX
@@ -111,19 +112,19 @@ class FileTier:
         self._writing: dict[CopyId, Writing] = {}
         self._closed = False
 
-    # -- left to subclasses --
+    # The following methods are hooks for subclasses.
 
     def _admit(self, copy: CopyId, file_bytes: int) -> None:
-        """Take room for a new file, or raise TierFull."""
+        """Reserve space for a new file, or raise TierFull."""
 
     def _forget(self, copy: CopyId) -> None:
-        """The file of this copy is gone, or was never made."""
+        """Update the accounting after the file of `copy` was deleted or could not be created."""
 
     def _published(self, header: Header) -> None:
-        """This process has just published a copy."""
+        """Handle a copy that this process has just published."""
 
     def _header(self, copy: CopyId) -> Header:
-        """The header of a published copy. Raises TierLost, TierCorrupt, TierRefused."""
+        """Return the header of a published copy. Raises TierLost, TierCorrupt or TierRefused."""
         return self._read_header(copy)
 
     def _geometry(self, copy: CopyId, spec: Spec) -> Geometry:
@@ -134,16 +135,12 @@ class FileTier:
     ) -> None:
         self._files.write(name, writing.geometry.offsets[run[0]], views)
 
-    # -- whose the folder is --
-
     def claim(self, mark: str, *, marked: bool, used: bool) -> None:
         self._open()
         if not marked and not self._files.marked() and (used or not self.copies()):
             self._files.put_mark(mark)
         self._files.owner = mark
         self._files.vouch()
-
-    # -- the contract --
 
     def write(
         self,
@@ -155,7 +152,8 @@ class FileTier:
     ) -> None:
         self._open()
         views = check_write(instance, spec, blocks, checksums, data)
-        checksum(spec.checksum)  # an unknown algorithm is refused now, not when all bytes have come
+        # Reject an unknown checksum algorithm now, instead of after all blocks have arrived.
+        checksum(spec.checksum)
         writing = self._writing_for(instance.copy, spec)
         name = partial_name(instance.copy)
         at = 0
@@ -209,8 +207,8 @@ class FileTier:
         return actual, data
 
     def release(self, instance: Instance) -> None:
-        # Not synced: a copy that a power loss brings back is whole, and its id is freed again when
-        # the scan tells it.
+        # The deletion is not synced. A copy that reappears after a power loss is intact, and the
+        # directory frees it again once a scan reports it.
         self._open()
         with self._lock:
             self._writing.pop(instance.copy, None)
@@ -232,11 +230,11 @@ class FileTier:
                 continue
             copy, published = parsed
             if not published:
-                continue  # an unsealed copy of somebody at work: not readable, so not told
+                continue  # still being written, so unreadable and not reported
             try:
                 found.append(self.find(copy, verify_bytes=verify_bytes))
             except TierLost:
-                continue  # released since the names were listed
+                continue  # released after the names were listed
             except TierRefused as error:
                 refused.append(Damage(copy, str(error)))
             except TierCorrupt as error:
@@ -279,8 +277,6 @@ class FileTier:
             self._closed = True
             self._files.close()
 
-    # -- steps --
-
     def _is_there(self, copy: CopyId) -> bool:
         try:
             self._files.size(published_name(copy))
@@ -293,7 +289,7 @@ class FileTier:
             raise TierRefused(f"this {type(self).__name__} is closed")
 
     def _own_name(self, name: str) -> bool:
-        """Whether a name that is no copy's is the tier's own."""
+        """Return whether `name` is a bookkeeping file of the tier, such as its lock."""
         return False
 
     def _writing_for(self, copy: CopyId, spec: Spec) -> Writing:
@@ -328,8 +324,8 @@ class FileTier:
         except TierError as error:
             writing.broken = str(error)
             if renamed:
-                # Its name may not be durable, and nobody has been told of it. If it stays, it is
-                # whole all the same.
+                # Remove the file: its name may not be durable, and it has not been reported as
+                # published. If the removal fails, the remaining file is still intact.
                 with suppress(TierError):
                     self._files.remove(final)
             raise
@@ -339,7 +335,7 @@ class FileTier:
 
     def _read_header(self, copy: CopyId) -> Header:
         name = published_name(copy)
-        start, length = self._files.start(name, ALIGN_BYTES)  # most headers are that long
+        start, length = self._files.start(name, ALIGN_BYTES)  # most headers fit in this first read
         if length < PREAMBLE_BYTES:
             raise TierCorrupt(f"{name} has {length} bytes, too few for a header")
         wanted = header_bytes(name, start[:PREAMBLE_BYTES])
@@ -361,8 +357,9 @@ class FileTier:
     def _read_blocks(
         self, name: str, where: Geometry, sizes: Sequence[int], blocks: Sequence[int]
     ) -> Iterator[memoryview]:
-        """Read-only views of `blocks`, in order; neighbours share one read and one buffer, which is
-        the caller's alone.
+        """Yield read-only views of `blocks`, in order.
+
+        Adjacent blocks share one read and one buffer, which belongs to the caller.
         """
         with self._files.opened(name) as read:
             for run in runs(sizes, blocks, self.run_bytes):
@@ -381,7 +378,10 @@ class FileTier:
         expected: Sequence[int | None],
         manifest: bytes,
     ) -> tuple[int, ...]:
-        """Read every block; their checksums, which make `manifest`. Raises TierCorrupt."""
+        """Read all blocks, verify them against `manifest`, and return their checksums.
+
+        Raises TierCorrupt.
+        """
         function = checksum(spec.checksum)
         blocks = range(len(spec.sizes))
         actual = tuple(

@@ -1,12 +1,12 @@
 """The HBM tier: a slab in device memory.
 
     host bytes <-> pinned memory <-> slab     in a worker thread, on one stream per direction
-    caller's tensors -> snapshot -> slab      `snapshot` on the caller's stream, then a worker
+    caller's tensors -> snapshot -> slab      `snapshot_blocks` on the caller's stream
     caller's tensors <- scratch  <- slab      `read_into`, on the caller's stream
 
-A worker waits for its copies, so the node's guard on the instance outlasts them. A device that does
-not signal in time is lost with its contents (`TierLost`), and the slab is never freed, because a
-late copy may still use it.
+A worker thread copies a snapshot into the slab. Workers wait for their copies, so the node's guard
+on the instance outlasts them. A device that does not finish a copy in time is lost with its
+contents (`TierLost`). Its slab is then never freed, because a late copy may still use it.
 
 With `device="cpu"` the same code runs without a device.
 """
@@ -45,23 +45,23 @@ except ImportError:
         "an HBM tier needs torch, which is not installed: pip install 'pinfold[torch]'"
     ) from None
 
-_cuda: Any = torch.cuda  # it has no types of its own
+_cuda: Any = torch.cuda  # torch.cuda has no type annotations
 
 STAGING_BYTES: Final = 32 * 2**20
-"""Of pinned memory for each direction. What is larger goes through it in parts."""
+"""The size of the pinned staging buffer of each direction. Larger copies are split."""
 
 LOST_S: Final = 10.0
-"""A device that has not done a copy by then is lost. It needs some milliseconds."""
+"""A device is lost if a copy takes longer than this. A copy normally takes milliseconds."""
 
 
 class Event(Protocol):
-    """The end of the copies that were asked for before it."""
+    """A marker that completes when all copies queued before it have finished."""
 
     def query(self) -> bool: ...
 
 
 class Engine(Protocol):
-    """Copies in one direction, one after the other."""
+    """An ordered queue of copies in one direction."""
 
     def copy(self, target: torch.Tensor, source: torch.Tensor) -> None: ...
 
@@ -69,7 +69,7 @@ class Engine(Protocol):
 
 
 class Stream:
-    """A stream of a CUDA device."""
+    """A copy engine on a CUDA stream."""
 
     def __init__(self, device: torch.device) -> None:
         self._stream = _cuda.Stream(device)
@@ -89,7 +89,7 @@ class Stream:
 
 
 class AtOnce:
-    """Copies on the CPU."""
+    """A copy engine for the CPU, whose copies complete immediately."""
 
     def copy(self, target: torch.Tensor, source: torch.Tensor) -> None:
         target.copy_(source)
@@ -102,7 +102,7 @@ class AtOnce:
 
 
 class _Way:
-    """One direction: pinned memory, and who copies."""
+    """The staging buffer and copy engine of one transfer direction."""
 
     def __init__(self, engine: Engine, pinned: bool) -> None:
         self.engine = engine
@@ -114,13 +114,13 @@ class _Way:
 
 
 class HbmTier(VolatileTier):
-    """Blocks lie in slots as in `DramTier`.
+    """A tier in device memory, with the same slot layout as `DramTier`.
 
-    `engine` makes what copies in one direction; by default a stream of the device. `tell_lost` is
-    told once why the device is lost: only another process can use it again. A `device` without an
-    index is the current device of the calling thread.
+    `engine` creates the copy engine of one direction; the default is a CUDA stream.
+    `on_device_lost` is called once with the reason when the device is lost, after which only a new
+    process can use it. A `device` without an index means the current device of the calling thread.
 
-    Raises TierFull if the device has no room for the slab, TierIo if there is no such device.
+    Raises TierFull if the slab does not fit on the device, or TierIo if the device does not exist.
     """
 
     def __init__(
@@ -152,7 +152,7 @@ class HbmTier(VolatileTier):
                 torch.frombuffer(dot_weights(), dtype=torch.int64), non_blocking=True
             )
             if on_device:
-                # Other streams do not wait for the zeroing.
+                # Wait for the zeroing here, because other streams would not.
                 _cuda.current_stream(self.device).synchronize()
             make = engine or ((lambda: Stream(self.device)) if on_device else AtOnce)
             self._in, self._out = _Way(make(), on_device), _Way(make(), on_device)
@@ -167,15 +167,13 @@ class HbmTier(VolatileTier):
     def is_lost(self) -> bool:
         return bool(self._lost)
 
-    # ---- for callers in this process
-
     def snapshot(
         self, blocks: Sequence[Sequence[Any]]
     ) -> tuple[tuple[DeviceBuffer, ...], tuple[int, ...]] | None:
-        """A private device copy of blocks, each given as its tensors, and their checksums.
+        """Copy blocks, each given as its tensors, to private device memory.
 
-        None if they must take the host path. The caller's tensors are free again on return, however
-        late the write runs.
+        Return the copies and their checksums, or None if the blocks must go through host memory.
+        The caller may reuse its tensors on return, however late the write runs.
         """
         tensors = [part for parts in blocks for part in parts]
         sizes = [sum(part.nbytes for part in parts) for parts in blocks]
@@ -197,15 +195,17 @@ class HbmTier(VolatileTier):
             return None
 
     def newest(self, group: GroupId) -> Holding | None:
-        """The newest sealed instance of a group."""
+        """Return a group's newest sealed instance, or None if it has none or the device is lost."""
         return None if self._lost else self._newest.get(group)
 
     def read_into(
         self, holding: Holding, targets: Sequence[Sequence[Any]], streams: Streams
     ) -> bool:
-        """Verify an instance on the device and copy it to `targets`: the tensors of each block, or
-        of all blocks together. False if the node must be asked instead. No guard is taken: slots
-        that were reused meanwhile fail verification.
+        """Verify an instance on the device and copy it to `targets`.
+
+        `targets` holds the tensors of each block, or of all blocks together. Return False if the
+        caller must read through the node instead. No guard is taken: slots that were reused
+        meanwhile fail verification.
         """
         sizes, slab = holding.spec.sizes, self._slab
         expected = self._device_sums.get((holding.instance.copy, holding.instance.slots))
@@ -225,8 +225,9 @@ class HbmTier(VolatileTier):
         return True
 
     def _slot_sums(self, slots: Any) -> Any:
-        """The device's share of the `ON_DEVICE` checksum, in parts that bound the temporary
-        memory.
+        """Compute the per-slot sums of the dot63 checksum on the device.
+
+        The slots are processed in chunks to bound temporary memory.
         """
         words = slots.view(torch.int32).view(-1, SLOT_BYTES // 4)
         return torch.cat(
@@ -262,8 +263,6 @@ class HbmTier(VolatileTier):
         for block, announced in zip(blocks, checksums, strict=True):
             holding.checksums[block] = announced
 
-    # ---- what `VolatileTier` leaves to us
-
     def _check(self, instance: Instance, spec: Spec) -> None:
         self._is_there()
         given = sum([count for _, count in instance.slots])
@@ -286,14 +285,15 @@ class HbmTier(VolatileTier):
             del self._newest[spec.group]
 
     def _sums(self, holding: Holding) -> tuple[int, ...]:
-        """Also records device checksums for `read_into`.
+        """Compute an instance's checksums, and record its device checksums for `read_into`.
 
-        Other algorithms need the bytes on the host.
+        Algorithms other than dot63 need a copy of the data on the host.
         """
         instance, spec = holding.instance, holding.spec
         if not spec.slots:
             return super()._sums(holding)
-        with self._in.lock, self._working(self._in):  # the only stream that writes the slab
+        # Use the upload stream, the only one that writes to the slab.
+        with self._in.lock, self._working(self._in):
             runs = _runs_in(self._slab, instance)
             for pieces in filter(None, self._where[instance.copy, instance.slots]):
                 if (end := pieces[-1][1]) % SLOT_BYTES:
@@ -336,13 +336,11 @@ class HbmTier(VolatileTier):
 
     def close(self) -> None:
         super().close()
-        if not self._lost:  # else the device may still be at work there
+        if not self._lost:  # a lost device may still be accessing the slab
             self._slab = torch.empty(0, dtype=torch.uint8, device="cpu")
 
-    # ---- the device
-
     def _copy(self, way: _Way, pieces: Sequence[Piece], *, inward: bool) -> None:
-        """Between pinned memory and the slab. Back when the device has let go of both."""
+        """Copy `pieces` between the staging buffer and the slab, and wait for the device."""
         at = 0
         with self._working(way):
             for start, end in pieces:
@@ -352,7 +350,7 @@ class HbmTier(VolatileTier):
 
     @contextmanager
     def _working(self, way: _Way) -> Iterator[None]:
-        """Run the block's device work on the stream of `way`, and wait for it."""
+        """Run the `with` block's device operations on the stream of `direction`, then wait."""
         self._is_there()
         try:
             with (
@@ -362,8 +360,8 @@ class HbmTier(VolatileTier):
                 yield
                 self._await(way.engine.event())
         except RuntimeError as error:
-            # These two leave the device usable. Queued copies are harmless: later work on their
-            # stream runs after them.
+            # Out-of-memory and graph capture errors leave the device usable. Copies that are still
+            # queued are harmless, because later operations on their stream run after them.
             if isinstance(error, torch.OutOfMemoryError) or "captur" in _sentence(error).lower():
                 raise TierIo(f"the device is temporarily unavailable: {_sentence(error)}") from None
             self._lose(f"the device has failed: {_sentence(error)}")
@@ -371,7 +369,7 @@ class HbmTier(VolatileTier):
     def _await(self, event: Event) -> None:
         until, pause_s = time.monotonic() + self._lost_s, 2e-5
         while not event.query():
-            # This thread may have been the slow one.
+            # Query again, because this thread may have stalled rather than the device.
             if time.monotonic() >= until and not event.query():
                 self._lose(f"a device copy timed out after {self._lost_s} s")
             time.sleep(pause_s)
@@ -382,7 +380,10 @@ class HbmTier(VolatileTier):
             raise TierLost(self._lost)
 
     def _lose(self, why: str) -> None:
-        """All that was there is lost, and what a late copy may still touch is never used again."""
+        """Declare the device and its contents lost, and raise TierLost.
+
+        Memory that a late copy may still access is never reused.
+        """
         if not self._lost:
             self._lost = why
             self._tell_lost(why)
@@ -400,7 +401,7 @@ def _runs_in(slab: Any, instance: Instance) -> list[Any]:
 
 
 def _blocks_in(slots: Any, sizes: Sequence[int]) -> list[Any]:
-    """Views of the blocks in consecutive slots. Zeroes the padding after each."""
+    """Return views of the blocks in consecutive slots, and zero the padding after each block."""
     rooms = list(zip(slots.split(list(map(_padded, sizes))), sizes, strict=True))
     for room, size in rooms:
         if size % SLOT_BYTES:
@@ -417,7 +418,7 @@ def _block_sums(slot_sums: Any, sizes: Sequence[int]) -> tuple[int, ...]:
 
 
 def _parts(pieces: Sequence[Piece]) -> Iterator[list[Piece]]:
-    """`pieces` in runs that pinned memory has room for."""
+    """Split `pieces` into batches that fit in the staging buffer."""
     part: list[Piece] = []
     room = STAGING_BYTES
     for first, end in pieces:

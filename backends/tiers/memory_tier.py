@@ -1,5 +1,6 @@
-"""Tiers in plain Python, for examples, simulations and tests: one that fails on command, and one
-that keeps no bytes.
+"""Pure-Python tiers for examples, simulations and tests.
+
+`MemoryTier` supports fault injection, and `PhantomTier` stores no data.
 """
 
 from __future__ import annotations
@@ -27,16 +28,16 @@ class _Fault:
 
 
 class MemoryTier(VolatileTier):
-    """A dictionary-backed tier with fault injection. Shared by several nodes in one process, it can
-    act as a shared store.
+    """A dictionary-backed tier with fault injection.
 
-    If `durable`, sealed data survives `crash`. A `capacity_bytes` of None means no limit.
+    Shared by several nodes in one process, it can act as a shared store. If `durable`, sealed data
+    survives `crash`. A `capacity_bytes` of None means no limit.
 
-        tier.fail("load", TierIo("no"), times=2)     # the next two loads raise
-        tier.corrupt(copy, block)                    # flip one stored bit
-        tier.lose(copy)                              # lose the copy
-        tier.delay() ... tier.resume()               # withhold completions (`InlineByteWork.poll`)
-        tier.crash()                                 # crash and restart
+        tier.fail("load", TierIo("no"), times=2)  # the next two loads raise
+        tier.corrupt(copy, block)                 # flip one stored bit
+        tier.lose(copy)                           # lose the copy
+        tier.delay() ... tier.resume()            # withhold completions (`InlineExecutor.poll`)
+        tier.crash()                              # crash and restart
     """
 
     def __init__(self, *, capacity_bytes: int | None = None, durable: bool = False) -> None:
@@ -45,16 +46,12 @@ class MemoryTier(VolatileTier):
         self.durable = durable
         self.used_bytes = 0
         self.delayed = False
-        """Completions of this tier's work are withheld."""
+        """Whether the completions of this tier's I/O are withheld."""
         self._bytes: dict[tuple[CopyId, Runs, int], bytes] = {}
         self._faults: list[_Fault] = []
 
-    # -- faults --
-
     def fail(self, operation: str, error: TierError | None = None, times: int = 1) -> None:
-        """Make the next `times` calls of the method `operation` raise `error` without any
-        effect.
-        """
+        """Make the next `times` calls of method `operation` raise `error` without any effect."""
         if operation not in OPERATIONS:
             raise TierRefused(
                 f"unknown operation {operation!r}: choose one of {', '.join(OPERATIONS)}"
@@ -70,20 +67,21 @@ class MemoryTier(VolatileTier):
                 self._bytes[key] = bytes([kept[0] ^ 1]) + kept[1:]
 
     def lose(self, copy: CopyId) -> None:
-        """Forget every instance of `copy`, as a failed medium would."""
+        """Drop every instance of `copy`, as a failed medium would."""
         for holding in [h for h in self._held.values() if h.instance.copy == copy]:
             super().release(holding.instance)
 
     def delay(self) -> None:
-        """Withhold the completions of this tier's work until `resume`."""
+        """Withhold the completions of this tier's I/O until `resume`."""
         self.delayed = True
 
     def resume(self) -> None:
         self.delayed = False
 
     def crash(self) -> None:
-        """Simulate a restart: drop unsealed data (all data unless durable) and clear injected
-        faults.
+        """Simulate a restart.
+
+        Drops unsealed data (all data unless `durable`) and clears injected faults.
         """
         for holding in list(self._held.values()):
             if not (self.durable and holding.sealed):
@@ -96,8 +94,6 @@ class MemoryTier(VolatileTier):
             if fault.operation == operation and fault.times > 0:
                 fault.times -= 1
                 raise fault.error
-
-    # -- the contract, with faults --
 
     def write(
         self,
@@ -132,8 +128,6 @@ class MemoryTier(VolatileTier):
         self._strike("copies")
         return super().copies()
 
-    # -- keeping --
-
     def _admit(self, instance: Instance, spec: Spec) -> None:
         if (
             self.capacity_bytes is not None
@@ -158,11 +152,10 @@ class MemoryTier(VolatileTier):
 
 
 class PhantomTier(VolatileTier):
-    """A tier that stores only checksums, for runs without payloads (`data == ()`). Manifests are
-    the same as with data.
+    """A tier that stores only checksums, for runs without payloads (`data == ()`).
 
-    It trusts the writer's checksums, so it models capacity and ordering but cannot detect
-    corruption.
+    Manifests are the same as with data. The tier trusts the writer's checksums, so it models
+    capacity and ordering but cannot detect corruption.
     """
 
     def write(

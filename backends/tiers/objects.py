@@ -1,6 +1,6 @@
-"""The `Files` port on an S3 bucket.
+"""An implementation of `Files` on an S3 bucket.
 
-An unpublished file is staged locally, and renaming it uploads it.
+An unpublished file is staged locally, and is uploaded when it is renamed.
 """
 
 from __future__ import annotations
@@ -52,14 +52,15 @@ CAUSES: Final = {
 def parallel(
     function: Callable[[A], R], items: Sequence[A], timeout_s: float | None = None
 ) -> Iterator[R]:
-    """`map` on daemon threads: unlike an executor's, they let the process exit while the bucket
-    hangs. Raises TimeoutError.
+    """Map `function` over `items` on daemon threads. Raises TimeoutError.
+
+    Unlike the threads of a `ThreadPoolExecutor`, these let the process exit while the bucket hangs.
     """
 
     def run(item: A, future: Future[R]) -> None:
         try:
             future.set_result(function(item))
-        except BaseException as error:  # noqa: BLE001  `result` raises it again
+        except BaseException as error:  # noqa: BLE001  # `future.result` re-raises the error
             future.set_exception(error)
 
     for start in range(0, len(items), PARALLEL):
@@ -78,11 +79,12 @@ class Objects(Files):
     """
 
     def __init__(self, url: str) -> None:
-        self.directory = url  # type: ignore[assignment]  # only messages use it
+        self.directory = url  # type: ignore[assignment]  # used only in messages
         self.owner, self._lock = "", None
         self.staged: dict[str, IO[bytes]] = {}
         bucket, _, prefix = url.removeprefix("s3://").partition("/")
-        for name, value in os.environ.items():  # the library panics on these
+        # Validate first, because obstore panics on malformed values.
+        for name, value in os.environ.items():
             if re.fullmatch("AWS_ENDPOINT(_URL(_S3)?)?", name) and not re.fullmatch(
                 r"(?ai)https?://[\w.:/\[\]~%-]+", value
             ):
@@ -94,8 +96,8 @@ class Objects(Files):
             ):
                 raise Misconfigured(f"{name} contains a space or a line break: remove it")
         with self._request("opening"):
-            # S3 expects a quick retry after a sporadic 500 or 503. The library's default would
-            # retry for minutes.
+            # S3 expects a quick retry after a sporadic 500 or 503. By default, obstore would retry
+            # for minutes.
             self._s3 = S3Store(
                 bucket,
                 prefix=prefix or None,
@@ -168,7 +170,7 @@ class Objects(Files):
             return file.read(length)
         data = bytearray(length)
 
-        # In small pieces, because each thread's allocator retains its peak.
+        # Download in small pieces, because each thread's allocator retains its peak memory use.
         def fill(at: int) -> None:
             end = min(at + RANGE_BYTES, length)
             for piece in self._s3.get(name, options={"range": (offset + at, offset + end)}).stream(
@@ -185,7 +187,8 @@ class Objects(Files):
 
     def create(self, name: str, size: int) -> None:
         self.vouch()
-        self.staged[name] = SpooledTemporaryFile(STAGED_BYTES if size <= STAGED_BYTES else 1)  # noqa: SIM115  see `discard`
+        # Closed by `discard_staged`.
+        self.staged[name] = SpooledTemporaryFile(STAGED_BYTES if size <= STAGED_BYTES else 1)  # noqa: SIM115
 
     def write(self, name: str, offset: int, buffers: Sequence[memoryview]) -> None:
         with mapping(f"staging {name} in TMPDIR"):
@@ -193,7 +196,7 @@ class Objects(Files):
             self.staged[name].writelines(buffers)
 
     def sync(self, name: str = "") -> None:
-        """A completed upload is durable."""
+        """Do nothing, because a completed upload is already durable."""
 
     sync_directory = sync
 

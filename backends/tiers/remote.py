@@ -1,6 +1,6 @@
-"""The remote store: a directory that all nodes share, with the SSD tier's file format.
+"""A shared store in a folder that all nodes mount, with the SSD tier's file format.
 
-Object name = copy id.
+Each object is named after its copy ID.
 """
 
 from __future__ import annotations
@@ -17,17 +17,18 @@ from pinfold.core.ids import CopyId
 
 
 class RemoteDirectoryStore(SharedStore):
-    """Objects in `directory`, which any number of processes use at once. Nothing is cached: others
-    publish and delete.
+    """A shared store in the folder `directory`, which any number of processes use concurrently.
 
-    A copy id has one worker, so two writers of one object do not occur; should they, the second is
-    refused. A worker that dies leaves an unpublished object: nobody can read it, `copies` names it,
-    and the steward releases it (rule 8). Opening and scanning delete nothing: the unpublished
-    objects of the living look the same.
+    Nothing is cached, because other processes publish and delete objects.
 
-    `capacity_bytes` bounds the sum of lengths as listed when an object is begun. Processes that
-    begin at the same instant may pass it together. It only protects against a full disk; the
-    account of space is the directory's reservations.
+    Only one node writes a given copy ID; a second writer would be refused. A node that crashes
+    while writing leaves an unpublished object. It is unreadable, but `copies` lists it and the
+    steward releases it (see Reconciliation in protocol.md). Opening and scanning delete nothing,
+    because the unpublished objects of live writers look the same.
+
+    `capacity_bytes` limits the total size of the objects, as listed when a write starts. Writes
+    that start simultaneously may exceed it together. The limit only protects against a full disk:
+    the directory's reservations do the real space accounting.
     """
 
     def __init__(
@@ -43,23 +44,23 @@ class RemoteDirectoryStore(SharedStore):
 
     @property
     def used_bytes(self) -> int:
-        """The sum of the lengths of all objects now, read from the directory."""
+        """The current total size of all objects, computed by listing the folder."""
         total = 0
         for name in self._files.names():
             if parse_name(name) is not None:
                 try:
                     total += self._files.size(name)
                 except TierLost:
-                    continue  # deleted or published under its new name since the names were listed
+                    continue  # deleted or renamed after the names were listed
         return total
 
     def fence(self, shard: int, term: int) -> None:
-        """See `FencedStore`."""
+        """Block deletions by terms before `term` (see `FencedStore`)."""
         self._files.vouch()
         fence.advance(self._files.directory, shard, term)
 
     def release_in(self, term: int, instance: Instance) -> None:
-        """See `FencedStore`."""
+        """Delete the object unless a term after `term` has fenced the store (see `FencedStore`)."""
         with fence.held(self._files.directory, instance.copy.shard) as current:
             if term >= current or instance.copy in self._writing:
                 self.release(instance)

@@ -1,10 +1,9 @@
-"""Block files that are written together share one *run file*: sequential writes, and one sync for
-all of them.
+"""Run files, which pack the block files of one batch for sequential writes and a single sync.
 
-A run file is a concatenation of block files, each at a multiple of 4096 bytes. Publishing one makes
-a hard link to the run file, `COPY@OFFSET+LENGTH.blocks`. Removing it deletes the link and punches a
-hole. The folder is therefore the index, and no compaction is needed. To the tier above, each still
-looks like a file of its own.
+A run file is a concatenation of block files, each at a multiple of 4096 bytes. Publishing a block
+file creates a hard link to the run file, named `COPY@OFFSET+LENGTH.blocks`. Removing it deletes the
+link and punches a hole. The folder listing is therefore the index, and no compaction is needed. The
+tier above still sees each block file as a separate file.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ _fallocate.argtypes = (ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int6
 
 @define(frozen=True)
 class Extent:
-    """Where a block file lies."""
+    """The location of a block file within a run file."""
 
     file: str
     offset: int
@@ -41,7 +40,7 @@ class Extent:
 
 
 def parse_link(name: str) -> tuple[str, Extent] | None:
-    """The name of the block file that a link stands for, and its place."""
+    """Parse a link name into the block file's name and extent, or return None for another name."""
     match = _LINK.fullmatch(name)
     return (
         None if match is None else (match[1] + match[4], Extent(name, int(match[2]), int(match[3])))
@@ -50,9 +49,10 @@ def parse_link(name: str) -> tuple[str, Extent] | None:
 
 @define
 class _Run:
-    """A run file with unpublished members.
+    """The state of a run file that still has unpublished block files.
 
-    After a failed sync, a later one could succeed without the bytes being on disk.
+    `has_failed` records a failed sync, because a later sync could succeed although the data is not
+    on disk.
     """
 
     users: int = 1
@@ -67,9 +67,9 @@ class _Batch(threading.local):
 
 
 class RunFiles(Files):
-    """See the module.
+    """A `Files` implementation that packs the block files of each batch into one run file.
 
-    On a file system without hard links or holes, every block file stays a file of its own.
+    On a file system without hard links or hole punching, each block file remains a separate file.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -81,11 +81,10 @@ class RunFiles(Files):
 
     @contextmanager
     def together(self, renames: dict[str, str]) -> Iterator[None]:
-        """Files that this thread creates in the block share a run file, and publishing is deferred
-        to the end of the block.
+        """Put the files that this thread creates in the `with` block into one run file.
 
-        `renames` collects what is to be published. If the end raises, the caller must remove those
-        files.
+        Publishing is deferred to the end of the block, and `renames` collects the files to publish.
+        If that final step raises, the caller must remove those files.
         """
         batch = self._batch
         batch.renames = renames
@@ -204,7 +203,8 @@ class RunFiles(Files):
             with mapping(f"deleting {name}"):
                 try:
                     with open(self._path(extent.file), "r+b", buffering=0) as file:
-                        # First, so that a crash never leaves a name without its bytes.
+                        # Remove the link first, so that a crash never leaves a name without its
+                        # data.
                         super().remove(extent.file)
                         _punch(file.fileno(), extent)
                 except FileNotFoundError:
@@ -235,7 +235,7 @@ class RunFiles(Files):
             run.users -= 1
             if not run.users:
                 del self._runs[file]
-                with suppress(TierError):  # the next start removes it
+                with suppress(TierError):  # on failure, the next startup removes the run file
                     super().remove(file)
 
 
@@ -248,5 +248,8 @@ def _aligned(size: int) -> int:
 
 
 def _punch(fd: int, extent: Extent) -> bool:
-    """If this fails, the space returns with the last link to the file."""
+    """Deallocate an extent of a file, and return whether that succeeded.
+
+    After a failure, the space is freed when the last link to the file is deleted.
+    """
     return not _fallocate(fd, _PUNCH_HOLE_KEEP_SIZE, extent.offset, _aligned(extent.length))

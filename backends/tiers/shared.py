@@ -1,6 +1,4 @@
-"""What folders and buckets have in common as shared stores: paged listings, scrubbing and
-compression.
-"""
+"""The base of shared stores in folders and buckets: paged listings, scrubbing and compression."""
 
 from __future__ import annotations
 
@@ -33,7 +31,7 @@ from pinfold.core.ids import CopyId, Tier
 
 PAGE_NAMES: Final = 2_000
 SCRUB_S: Final = 2.0
-"""Before each page, the scrubber starts reads for at most this long."""
+"""The time limit for starting scrub reads before each page of a listing."""
 
 
 class Misconfigured(TierIo):
@@ -41,23 +39,27 @@ class Misconfigured(TierIo):
 
 
 def header_of(store: ByteTier, copy: CopyId) -> Found | None:
+    """Return the metadata of an object, or None if it is missing, corrupt or in another format."""
     with suppress(TierLost, TierCorrupt, TierRefused):
         return store.find(copy, verify_bytes=False)
     return None
 
 
 class SharedStore(FileTier):
-    """`compress` applies to new objects; both formats are always readable."""
+    """A file tier that several nodes share.
+
+    `compress` applies to new objects. Both formats are always readable.
+    """
 
     def __init__(self, files: Files, *, compress: bool = False) -> None:
         super().__init__(files)
         if compress:
-            import_module(".compression", __package__)  # without the library, fail at startup
+            import_module(".compression", __package__)  # fail at startup if zstandard is missing
         self._compress = compress
         self.scrub_ms = 0
         self.on_corrupt: Callable[[str], object] = str
         self._cursor: tuple[int, list[str], Iterator[str]] | None = None
-        # When the previous and the current listing began.
+        # The start times of the previous and the current listing.
         self._passes_ms = (int(time() * 1_000),) * 2
         self._due: dict[CopyId, None] = {}
 
@@ -69,12 +71,13 @@ class SharedStore(FileTier):
         return self._files.marked()
 
     def page(self, number: int, sought: Sequence[CopyId]) -> tuple[int, bool, tuple[CopyId, ...]]:
-        """One page of `copies`: its number, whether more follow, and the IDs.
+        """Return one page of the listing: its number, whether more follow, and the copy IDs.
 
-        Any number but that of the current or the next page starts a new listing, and so does 1.
+        A new listing starts if `number` is 1, or is neither the current nor the next page.
         """
         self._open()
-        cursor, self._cursor = self._cursor, None  # a failure ends the listing
+        # Clear the cursor first, so that a failure ends the listing.
+        cursor, self._cursor = self._cursor, None
         if cursor is None or number == 1 or number - cursor[0] not in (0, 1):
             number, cursor = 1, (0, [], self._files.walk())
             self._passes_ms = self._passes_ms[1], int(time() * 1_000)
@@ -90,11 +93,16 @@ class SharedStore(FileTier):
         return number, len(names) == PAGE_NAMES, tuple(sorted(listed))
 
     def adoptable(self, copies: Sequence[CopyId]) -> Iterator[Found | None]:
-        """The header of each object, if it is intact and no earlier term can still delete it."""
+        """Yield the metadata of each object that can be adopted, and None for the others.
+
+        An object can be adopted if it is intact and no earlier term can still delete it.
+        """
         return (header_of(self, copy) for copy in copies)
 
     def _schedule(self, copies: list[CopyId]) -> None:
-        """An object's ID fixes its time within the scrub interval, so the load is even and a
+        """Queue the objects among `copies` that are due for scrubbing.
+
+        An object's ID determines its time within the scrub interval, so the load is even and a
         restart needs no saved position.
         """
         since, until = self._passes_ms
@@ -104,7 +112,7 @@ class SharedStore(FileTier):
                 self._due[copy] = None
 
     def scrub(self) -> None:
-        """Verify objects that are due, and delete those that are corrupt in two reads.
+        """Verify the objects that are due, and delete those that two reads find corrupt.
 
         The next listing reports their loss.
         """
@@ -117,6 +125,7 @@ class SharedStore(FileTier):
                     self.on_corrupt(damage)
 
     def _damage(self, copy: CopyId) -> str:
+        """Verify an object and return the corruption error, or "" if it is intact."""
         try:
             self.find(copy)
         except TierCorrupt as error:
@@ -162,7 +171,7 @@ class SharedStore(FileTier):
         starts = [
             at for at, block in enumerate(blocks) if not at or where.offsets[block] != ends[at - 1]
         ]
-        # Blocks are stored in order of arrival.
+        # Blocks are stored in arrival order, so read each physically contiguous run separately.
         for start, stop in zip(starts, [*starts[1:], None], strict=False):
             run = blocks[start:stop]
             for block, view in zip(

@@ -1,19 +1,22 @@
-"""Memory of a node that processes on the same machine may read by themselves: no message, no guard,
-one copy.
+"""A node's shared memory, which other processes on the same host read directly.
 
-    owner:   publish(instance, ...)   when it is sealed      withdraw(instance)   before its room is
-             used again
-    reader:  find(group) -> Entry, copy its bytes out of the room, then `holds(entry)`: were they
-             there all the time?
+A read needs no message and no guard, and copies the data once.
 
-Rows say what lies in the room: one for each piece of a block whose bytes lie together, a chain for
-each instance. The first row of a chain bears a stamp that no other instance ever has, written last
-and wiped first. So a reader who finds the same stamp before and after has read nothing that came
-later. It compares checksums all the same. `index` finds the first row by group; what finds no place
-there (one in a million) is read by message, as from any other machine.
+- The node calls `publish_instance` when an instance is sealed, and `withdraw_instance` before its
+  slots are reused.
+- A reader calls `find_entry`, copies the bytes out of `Slab.data`, and then calls `is_still_valid`
+  to confirm that they did not change meanwhile.
 
-The owner's mapping can be written, a reader's can't: a mistake there harms nobody. Another process
-of the same user could open the memory for writing if it wanted to. Standard library only.
+A table describes the data area. It has one row per contiguous piece of a block, and the rows of an
+instance form a linked list. The first row holds a stamp that is unique to the instance, and that is
+written last and cleared first. A reader that sees the same stamp before and after its copy has
+therefore read no later data. It still verifies the checksums. A hash index maps each group to its
+first row. A group that does not fit in the index (about one in a million) is read by message, as
+from another host.
+
+Only the node's mapping is writable, so a bug in a reader cannot corrupt the data. Another process
+of the same user could still deliberately reopen the memory for writing. This module uses only the
+standard library.
 """
 
 from __future__ import annotations
@@ -34,32 +37,39 @@ from pinfold.core.ids import SLOT_BYTES, CopyId, GroupId, NodeName, Runs
 
 _MAGIC: Final = b"pinslab2"
 _HEAD: Final = struct.Struct("<8s2Q64p")
-"""Magic; slots, size of the index, name of the node."""
+"""The slab header: magic, number of slots, index size and node name."""
 _FIRST: Final = struct.Struct("<4Q2I16s16s")
-"""Of an instance: stamp; shard, revision and ordinal of its copy; number of pieces; checksum's
-name; group; manifest.
+"""The instance fields in its first row.
+
+In order: stamp; shard, revision and ordinal of the copy ID; number of pieces; checksum algorithm;
+group ID; manifest hash.
 """
 _PIECE: Final = struct.Struct("<4Q")
-"""Where it begins in the room, and its size; the checksum of its block if that ends here, else
-`_GOES_ON`; the next row.
+"""The fields of a piece in each row.
+
+In order: offset in the data area; size; the block's checksum if the block ends here, and otherwise
+`_BLOCK_CONTINUES`; the next row.
 """
 _PIECE_AT: Final = 96
 _ROW_BYTES: Final = 128
 _GOES_ON: Final = 2**64 - 1
 _PROBES: Final = 16
-"""Places in the index that a group may have."""
+"""The number of consecutive index positions at which a group can be stored."""
 _PAGE: Final = mmap.PAGESIZE
 _MFD_CLOEXEC: Final = 1
 
 Piece = tuple[int, int]
-"""Bytes that lie together: from where to where."""
+"""A contiguous byte range of the data area, as (start, end)."""
 Pieces = tuple[Piece, ...]
-"""Those of one block."""
+"""The byte ranges of one block."""
 
 
 @define
 class Entry:
-    """What a reader has found. `blocks`: where the bytes of each are in `Slab.room`."""
+    """A reader's snapshot of a published instance.
+
+    `blocks` has the byte ranges of each block in `Slab.data`.
+    """
 
     first: int
     stamp: int
@@ -72,11 +82,11 @@ class Entry:
 
 
 class Slab:
-    """One mapping, the owner's or a reader's. `room`: the bytes of all slots."""
+    """The node's or a reader's mapping of a slab. `data` holds the bytes of all slots."""
 
     def __init__(self, memory: mmap.mmap) -> None:
-        """Raises ValueError if this is no slab, or one of another version."""
-        self.memory = memory  # keeps the mapping
+        """Raises ValueError if `memory` is not a slab of this pinfold version."""
+        self.memory = memory  # keeps the mapping alive
         view = memoryview(memory)
         magic, self.slots, size, name = _HEAD.unpack_from(view)
         if magic != _MAGIC:
@@ -86,17 +96,15 @@ class Slab:
         self.node = NodeName(name.decode())
         rows, index, room = _offsets(self.slots, size)
         self._rows = view[rows:index]
-        self._stamps = self._rows.cast("Q")  # a stamp is read and written whole
+        self._stamps = self._rows.cast("Q")  # 64-bit view, so that stamps are accessed atomically
         self._index = view[index : index + (size + _PROBES) * 4].cast("I")
         self._mask = size - 1
         self.room = view[room : room + self.slots * SLOT_BYTES]
-        # the owner's own
+        # Only the node that owns the slab uses the following state.
         self._next = 1
         self._used_rows = 0
         self._free_rows: list[int] = []
         self._chains: dict[tuple[CopyId, Runs], tuple[GroupId, list[int]]] = {}
-
-    # ---- the owner
 
     def publish(
         self,
@@ -106,9 +114,10 @@ class Slab:
         checksums: Sequence[int],
         blocks: Sequence[Pieces],
     ) -> None:
-        """Show a sealed instance to readers.
+        """Make a sealed instance visible to readers.
 
-        One without blocks, or whose group has no usual id, is not shown.
+        An instance is skipped if it has no blocks, an empty block, a group ID that is not 16 bytes
+        long, or an unknown checksum algorithm.
         """
         if not all(blocks) or not blocks or len(spec.group) != 16 or spec.checksum not in NAMES:
             return
@@ -134,7 +143,7 @@ class Slab:
                 return
 
     def withdraw(self, instance: Instance) -> None:
-        """Nobody finds it from now on, and who has found it will see that it is gone."""
+        """Hide an instance from readers, and invalidate the entries that they already hold."""
         group, rows = self._chains.pop((instance.copy, instance.slots), (GroupId(b""), []))
         if not rows:
             return
@@ -150,10 +159,8 @@ class Slab:
         self._used_rows += 1
         return self._used_rows - 1
 
-    # ---- a reader
-
     def find(self, group: GroupId) -> Entry | None:
-        """The newest copy of `group` that is here and sealed."""
+        """Return the newest published copy of `group`, or None."""
         found: Entry | None = None
         places = self._places(group)
         for first in self._index[places.start : places.stop].tolist():
@@ -163,7 +170,7 @@ class Slab:
         return found
 
     def holds(self, entry: Entry) -> bool:
-        """Whether the instance is still there, and so was all the time since it was found."""
+        """Return whether the instance has stayed published and unchanged since it was found."""
         return bool(self._stamps[entry.first * _ROW_BYTES // 8] == entry.stamp)
 
     def _entry(self, first: int, group: GroupId) -> Entry | None:
@@ -181,14 +188,14 @@ class Slab:
                 self._rows, row * _ROW_BYTES + _PIECE_AT
             )
             if start + size > end or row >= self.slots:
-                return None  # changed while it was read
+                return None  # the rows changed during this read
             pieces.append((start, start + size))
             if checksum != _GOES_ON:
                 checksums.append(checksum)
                 blocks.append(tuple(pieces))
                 pieces = []
         if not blocks:
-            return None  # changed, too: a larger block begins here now
+            return None  # the rows changed during this read: a larger block starts here now
         copy = CopyId(shard, revision, ordinal)
         return Entry(
             first, stamp, copy, group, manifest, NAMES[name], tuple(checksums), tuple(blocks)
@@ -200,14 +207,17 @@ class Slab:
 
 
 def _offsets(slots: int, size: int) -> tuple[int, int, int]:
-    """Where rows, index and room begin."""
+    """Return the offsets of the row table, the index and the data area."""
     rows = _PAGE
     index = rows + slots * _ROW_BYTES
     return rows, index, -(-(index + (size + _PROBES) * 4) // _PAGE) * _PAGE
 
 
 def make(slots: int, node: NodeName) -> tuple[Slab, int]:
-    """A new slab, and a descriptor by which others can read it. Raises OSError."""
+    """Create a slab, and return it with a read-only file descriptor for other processes.
+
+    Raises OSError.
+    """
     size = 1 << (2 * slots).bit_length()
     _, _, room = _offsets(slots, size)
     descriptor = _memory_file()
@@ -222,10 +232,10 @@ def make(slots: int, node: NodeName) -> tuple[Slab, int]:
 
 
 def _memory_file() -> int:
-    """A file that is nowhere but in memory.
+    """Create an anonymous in-memory file, and return its descriptor. Raises OSError.
 
-    Pythons that are built for very old systems, such as conda-forge's, have no word for it, though
-    the system has one. Raises OSError.
+    Python builds for very old systems, such as conda-forge's, lack `os.memfd_create` even if the
+    running system supports it.
     """
     if hasattr(os, "memfd_create"):
         return os.memfd_create("pinfold", os.MFD_CLOEXEC)
@@ -236,11 +246,11 @@ def _memory_file() -> int:
     return descriptor
 
 
-# ---- where blocks lie
-
-
 def pieces_of(instance: Instance, spec: Spec) -> tuple[Pieces, ...]:
-    """Where the bytes of each block are: in one piece, unless its slots are not adjacent."""
+    """Return the byte ranges of each block in the slab.
+
+    A block has a single range unless its slots are not adjacent.
+    """
     runs = iter(instance.slots)
     at = end = 0
     found = []
@@ -259,7 +269,7 @@ def pieces_of(instance: Instance, spec: Spec) -> tuple[Pieces, ...]:
 
 
 def joined(pieces: Iterable[Piece]) -> list[Piece]:
-    """Adjacent pieces as one."""
+    """Merge adjacent byte ranges."""
     found: list[Piece] = []
     for start, end in pieces:
         if found and found[-1][1] == start:

@@ -1,5 +1,6 @@
-"""The SSD tier: a directory that one process has to itself, each group contiguous (formats:
-`blockfile.py`, `runfiles.py`).
+"""The SSD tier: a folder that one process uses exclusively, with each group stored contiguously.
+
+`blockfile.py` and `runfiles.py` describe the file formats.
 """
 
 from __future__ import annotations
@@ -23,18 +24,19 @@ LOCK_NAME: Final = "lock"
 
 
 class SsdTier(FileTier):
-    """Bytes that survive their process. Opening takes the directory's lock and deletes unpublished
-    files: their writer is dead.
+    """A persistent tier in a local folder.
 
-    `capacity_bytes` bounds the sum of file lengths; None leaves it to the disk. A copy's length is
-    its blocks plus a header of 4096 bytes or a little more:
-    `blockfile.geometry(copy, spec).file_bytes` is exact. Raises TierRefused when another process
-    has the directory, TierIo when it can't be used. `claimed` False: somebody will `claim` the
-    directory, and before that no copy is deleted, because it may be another's.
+    Opening locks the folder and deletes unpublished files, whose writer must have exited. It raises
+    TierRefused if another process holds the lock, or TierIo if the folder is unusable.
 
-    Headers of published copies are kept in memory; the bytes are read, and verified, at every load.
-    Reads go through the page cache, so verification before publishing proves what the kernel has,
-    and the fsync that follows is what the disk says.
+    `capacity_bytes` limits the total file size; with None, only the disk does. A copy takes its
+    blocks plus a header of 4096 bytes or slightly more (`blockfile.compute_file_layout` gives the
+    exact size). With `claimed=False`, no copy is deleted until `claim` is called, because the
+    folder may belong to another owner.
+
+    Headers of published copies are cached in memory. Blocks are read and verified at every load.
+    Reads go through the page cache, so verification before publishing checks only the kernel's copy
+    of the data. For the disk itself, the tier relies on the fsync that follows.
     """
 
     def __init__(
@@ -49,7 +51,7 @@ class SsdTier(FileTier):
         self._claimed = claimed
         self.capacity_bytes = capacity_bytes
         self.used_bytes = 0
-        """The sum of the lengths of all copies' files, damaged and unpublished ones too."""
+        """The total size of all copies' files, including damaged and unpublished ones."""
         self._sizes: dict[CopyId, int] = {}
         self._headers: dict[CopyId, Header] = {}
         self._removed: list[str] = []
@@ -79,10 +81,10 @@ class SsdTier(FileTier):
 
     @contextmanager
     def together(self) -> Iterator[None]:
-        """Copies that this thread writes and verifies in the block share one file and one sync.
+        """Batch the copies that this thread writes and verifies in the `with` block.
 
-        They are durable only when the block ends. If that raises a `TierError`, they have been
-        released.
+        They share one file and one sync, and are durable only when the block ends. If the block
+        raises a `TierError`, they have been released.
         """
         renames: dict[str, str] = {}
         try:
@@ -99,12 +101,13 @@ class SsdTier(FileTier):
             raise
 
     def _take_stock(self) -> None:
+        """Add up the sizes of published files, and delete unpublished ones."""
         for name in self._files.names():
             parsed = parse_name(name)
             if parsed is None:
                 continue
             copy, published = parsed
-            # One bad name is no reason to do without the others; the scan tells it.
+            # One bad file must not block the others. A scan reports it later.
             with suppress(TierIo, TierRefused):
                 size = self._files.size(name)
                 if published:
@@ -148,5 +151,8 @@ class SsdTier(FileTier):
 
 
 def disk_of_a_node(directory: Path) -> SsdTier:
-    """A node hears which cluster it joins after it has looked at its disk, and claims it then."""
+    """Open a node's SSD tier unclaimed.
+
+    A node scans its disk before it learns which cluster it joins, and claims the disk afterwards.
+    """
     return SsdTier(directory, claimed=False)

@@ -1,6 +1,6 @@
-"""How each kind of storage I/O is done on the tiers of a node.
+"""The implementation of each kind of transfer on a node's tiers.
 
-`bytework.py` decides when, and in which thread.
+`executor.py` decides when a transfer runs, and in which thread.
 """
 
 from __future__ import annotations
@@ -37,27 +37,25 @@ from pinfold.core.ids import NO_COPY, CopyId, NodeName, Tier, manifest_hash
 from pinfold.core.reports import Condition, InventoryEntry
 
 CLONE_BYTES_MAX: Final = 8 << 20
-"""A clone goes through memory in pieces of at most this size (or one block)."""
+"""The maximum bytes that a clone buffers at a time, unless a single block is larger."""
 
 
 class TierSet:
-    """The tiers of a node and the stores that it can reach, and how each kind of work is done on
-    them.
-    """
+    """A node's tiers and reachable shared stores, with the code that runs transfers on them."""
 
     def __init__(self, tiers: Mapping[Tier, ByteTier], stores: Mapping[NodeName, ByteTier]) -> None:
         self.tiers = dict(tiers)
         self.stores = dict(stores)
 
     def tier_of(self, instance: Instance) -> ByteTier:
-        """Raises TierRefused if this node has no such tier or store."""
+        """Return the tier or shared store of `instance`, or raise TierRefused if it is absent."""
         found = self.stores.get(instance.place) if instance.place else self.tiers.get(instance.tier)
         if found is None:
             raise TierRefused(f"this node has no {instance.place or instance.tier.name}")
         return found
 
     def touched(self, work: Transfer) -> list[ByteTier]:
-        """The tiers that `work` uses and this node has."""
+        """Return the tiers and shared stores of this node that `transfer` uses."""
         if isinstance(work, ListStore):
             return [self.stores[work.store]] if work.store in self.stores else []
         instances = (
@@ -67,16 +65,19 @@ class TierSet:
         return [tier for tier in found if tier is not None]
 
     def run(self, work: Transfer) -> Completion:
-        """Do `work` and say how it ended. Only bugs are raised."""
+        """Run `transfer` and return its completion.
+
+        A tier error becomes `WorkFailed`. Only bugs raise.
+        """
         try:
             return self._do(work)
         except TierError as error:
             return WorkFailed(work.job, subject(work), error.reason, str(error))
 
     def run_together(self, works: Sequence[Transfer]) -> list[Completion]:
-        """As `run` for each.
+        """Run several transfers and return their completions.
 
-        Several must all change the SSD tier, which then syncs at most once for them.
+        If there is more than one, all must modify the SSD tier, which then syncs at most once.
         """
         ssd: Any = self.tiers.get(Tier.SSD)
         try:
@@ -100,7 +101,8 @@ class TierSet:
             return BlocksLoaded(work.job, work.instance.copy, checksums, data)
         if isinstance(work, VerifyInstance):
             found = self.tier_of(work.instance).verify(work.instance, work.spec, work.manifest)
-            # The tier should have said so; look twice before anyone is told (COPY-1).
+            # The tier should have raised on a mismatch. Check again before reporting success
+            # (COPY-1).
             if found != work.manifest:
                 raise TierCorrupt(f"{work.instance.copy} does not match its manifest")
             return InstanceVerified(work.job, work.instance.copy, found)
@@ -128,10 +130,10 @@ class TierSet:
         return StoreListed(work.job, work.store, objects, _whole(store, work.sought), page, more)
 
     def _clone(self, work: CloneInstance) -> InstanceCloned:
-        """Source to target in pieces, then verify the target.
+        """Copy the source instance to the target in pieces, then verify the target.
 
-        CORRUPT and LOST speak of the source alone: a target that does not turn out well is FAILED
-        or NO_SPACE, and is released here if this clone began it.
+        CORRUPT and LOST always refer to the source. A failure of the target is FAILED or NO_SPACE.
+        A target that this clone started to write is released on failure.
         """
         source, target, spec = self.tier_of(work.source), self.tier_of(work.target), work.spec
         load = source.peek if isinstance(source, VolatileTier) else source.load
@@ -145,8 +147,8 @@ class TierSet:
                 try:
                     target.write(work.target, spec, run, sums, data)
                 except TierError as error:
-                    # A refusal of the first piece may be about a target that was sealed before: not
-                    # ours to release.
+                    # If the first piece is refused, the target may already be sealed, and this
+                    # clone must not release it.
                     begun = begun or not isinstance(error, TierRefused)
                     raise _of_target(error) from error
                 begun = True
@@ -176,8 +178,9 @@ class TierSet:
 
 
 def _whole(store: ByteTier, sought: Sequence[CopyId]) -> tuple[InventoryEntry, ...]:
-    """What the objects of `sought` say of themselves. Their bytes are compared when they are
-    read.
+    """Return inventory entries for the objects in `sought`, based on their headers.
+
+    Their blocks are verified later, when they are read.
     """
     headers = (
         store.adoptable(sought)
@@ -199,25 +202,21 @@ def _whole(store: ByteTier, sought: Sequence[CopyId]) -> tuple[InventoryEntry, .
 
 
 def _of_target(error: TierError) -> TierError:
-    """The same failure, as the target's: its own corruption or loss must not be taken for the
-    source's.
-    """
+    """Convert a target's corruption or loss into a generic failure, so the source is not blamed."""
     if isinstance(error, TierCorrupt | TierLost):
         return TierError(f"at the target: {error}", definite=error.definite)
     return error
 
 
 def subject(work: Transfer) -> CopyId:
-    """The copy that a completion names: a clone's is its target."""
+    """Return the copy that the transfer's completion names. For a clone, that is the target."""
     if isinstance(work, ListStore):
         return NO_COPY
     return work.target.copy if isinstance(work, CloneInstance) else work.instance.copy
 
 
 def copies_of(work: Transfer) -> set[CopyId]:
-    """The copies that `work` touches: work about one copy is done in the order of its
-    submission.
-    """
+    """Return the copies that `transfer` accesses. Transfers of one copy run in submission order."""
     if isinstance(work, ListStore):
         return set()
     if isinstance(work, CloneInstance):

@@ -1,6 +1,6 @@
-"""What the tiers in memory share: a table of instances, sealing, and verified reads.
+"""The base of in-memory tiers: a table of instances, sealing and verified reads.
 
-How bytes are kept is left to them.
+Subclasses store the bytes.
 """
 
 from __future__ import annotations
@@ -33,9 +33,10 @@ from pinfold.core.requests import Payload
 
 @define(eq=False)
 class Holding:
-    """What a tier knows of one instance.
+    """A tier's record of one instance.
 
-    `checksums` are the writer's words until it is sealed, then those of the bytes.
+    `checksums` holds the writer's checksums (None for a missing block) until the instance is
+    sealed, and then those computed from the stored data.
     """
 
     instance: Instance
@@ -46,40 +47,39 @@ class Holding:
 
 
 class VolatileTier:
-    """A `ByteTier` whose instances end with the process. Subclasses say how one block is put, seen
-    and copied out.
+    """A `ByteTier` whose instances are lost when the process exits.
 
-    Instances are known by copy id *and* slots: a late release that names slots which the copy no
-    longer has finds nothing.
+    Subclasses define how a block is written, viewed and copied out. Instances are keyed by copy ID
+    *and* slots, so a late release that names a copy's former slots has no effect.
     """
 
     def __init__(self) -> None:
-        self._lock = Lock()  # for the tables only; bytes are copied outside it
+        self._lock = Lock()  # protects only the tables; data is copied outside the lock
         self._held: dict[tuple[CopyId, Runs], Holding] = {}
         self._slots = SlotLedger()
         self._closed = False
 
-    # -- left to subclasses --
+    # The following methods are hooks for subclasses.
 
     def _check(self, instance: Instance, spec: Spec) -> None:
-        """Raise TierRefused if this instance could never be kept here."""
+        """Raise TierRefused if this tier could never store the instance."""
 
     def _admit(self, instance: Instance, spec: Spec) -> None:
-        """Make room for a new instance, or raise TierFull.
+        """Reserve space for a new instance, or raise TierFull.
 
         Called with the lock held, once per instance.
         """
 
     def _put(self, instance: Instance, block: int, view: memoryview) -> None:
-        """Keep a copy of the block's bytes."""
+        """Store a copy of the block's bytes."""
         raise TierRefused(f"{type(self).__name__} stores no data")
 
     def _see(self, instance: Instance, block: int, size: int) -> Any:
-        """The block's bytes in place: a buffer of `size` bytes that may not leave the tier."""
+        """Return a zero-copy buffer of the block's `size` bytes, for use only inside the tier."""
         raise TierRefused(f"{type(self).__name__} stores no data")
 
     def _take(self, instance: Instance, blocks: Sequence[int], sizes: Sequence[int]) -> Payload:
-        """Copies of the bytes of some blocks."""
+        """Return copies of the given blocks, which the caller owns."""
         return tuple(
             [
                 bytes(self._see(instance, block, size))
@@ -88,12 +88,13 @@ class VolatileTier:
         )
 
     def _sealed(self, holding: Holding) -> None:
-        """It can be read from now on. Called with the lock held, once per instance."""
+        """Handle an instance that has become readable.
+
+        Called with the lock held, once per instance.
+        """
 
     def _drop(self, instance: Instance, spec: Spec) -> None:
-        """Forget the bytes. Called with the lock held."""
-
-    # -- the contract --
+        """Free the data of an instance. Called with the lock held."""
 
     def write(
         self,
@@ -105,7 +106,8 @@ class VolatileTier:
     ) -> None:
         self._open()
         views = check_write(instance, spec, blocks, checksums, data)
-        checksum(spec.checksum)  # an unknown algorithm is refused now, not when all bytes have come
+        # Reject an unknown checksum algorithm now, instead of after all blocks have arrived.
+        checksum(spec.checksum)
         self._check(instance, spec)
         holding = self._holding_for(instance, spec)
         for block, announced, view in zip(blocks, checksums, views, strict=True):
@@ -142,9 +144,9 @@ class VolatileTier:
     def peek(
         self, instance: Instance, spec: Spec, blocks: Sequence[int]
     ) -> tuple[tuple[int, ...], Payload]:
-        """As `load`, for a caller that is done with the buffers before the instance is released.
+        """Load blocks like `load`, but possibly without copying them.
 
-        It may avoid the copy.
+        The caller must stop using the buffers before the instance is released.
         """
         return self.load(instance, spec, blocks)
 
@@ -190,8 +192,6 @@ class VolatileTier:
                 self._drop(holding.instance, holding.spec)
             self._held.clear()
 
-    # -- shared steps --
-
     def _open(self) -> None:
         if self._closed:
             raise TierRefused(f"this {type(self).__name__} is closed")
@@ -236,7 +236,7 @@ class VolatileTier:
         )
 
     def _checked(self, holding: Holding, blocks: Sequence[int], data: Payload) -> tuple[int, ...]:
-        """Checksums of `data`, which must be those that were sealed."""
+        """Return the checksums of `data`, or raise TierCorrupt if they changed since sealing."""
         function = checksum(holding.spec.checksum)
         actual = tuple([function(buffer) for buffer in data])
         wrong = differing(blocks, [holding.checksums[block] for block in blocks], actual)
