@@ -1,5 +1,6 @@
-"""Conformance test suites for custom backends, fakes with fault injection, and faulty backends that
-validate the suites.
+"""Conformance suites for custom backends, and tools for fault injection.
+
+The package also has fakes with fault injection, and faulty backends that validate the suites.
 
 To test a backend, subclass the suite for its kind, implement the hooks and run it with pytest. To
 test an application against failing processes, networks and disks, use `ChaosCluster` (needs the
@@ -11,7 +12,7 @@ from __future__ import annotations
 import sys
 from typing import TYPE_CHECKING
 
-# Without this, an assertion of the kit fails and does not say what it has seen.
+# Without assertion rewriting, a failed assertion in the tier suite does not show its values.
 if "pytest" in sys.modules:
     sys.modules["pytest"].register_assert_rewrite(f"{__name__}.tiers")
 
@@ -37,7 +38,7 @@ if TYPE_CHECKING:
 
 
 def __getattr__(name: str) -> object:
-    """Import the chaos kit on first use, so that the conformance suites work without ZeroMQ."""
+    """Import the chaos tools on first use, so that the conformance suites work without ZeroMQ."""
     if name in ("ChaosCluster", "ClusterOptions", "InjectedFault"):
         from pinfold.testing.chaos import cluster
 

@@ -1,6 +1,6 @@
-"""Real faults for a metadata store in local files: syncs that fail, and a writer that is killed.
+"""Real faults for a metadata store in local files: failing syncs and a killed writer.
 
-Linux only; no root needed.
+They work only on Linux, and do not need root.
 """
 
 from __future__ import annotations
@@ -30,8 +30,9 @@ _ALLOW, _ERRNO = 0x7FFF_0000, 0x0005_0000
 
 
 def fail_syncs_in_this_thread() -> None:
-    """Make every sync of the calling thread fail with EIO, also inside C libraries, until the
-    thread exits.
+    """Make every sync of the calling thread fail with EIO until the thread exits.
+
+    A seccomp filter does this, so it also affects syncs inside C libraries.
     """
     calls = SYNC_CALLS.get(platform.machine(), ())
     rules = [
@@ -49,8 +50,9 @@ def fail_syncs_in_this_thread() -> None:
 
 
 def writable_files() -> dict[tuple[int, int], bool]:
-    """This process's writable regular files by descriptor and inode, and whether each is open with
-    O_DSYNC.
+    """Return whether each writable regular file of this process is open with O_DSYNC.
+
+    The keys are `(descriptor, inode)`.
     """
     found = {}
     for descriptor in [int(path.name) for path in Path("/proc/self/fd").glob("*")]:
@@ -62,9 +64,7 @@ def writable_files() -> dict[tuple[int, int], bool]:
 
 
 def bytes_written_to_disk() -> int:
-    """Bytes of page cache that the calling thread has dirtied; 0 where the kernel does not report
-    it.
-    """
+    """Return the bytes of page cache that the calling thread has dirtied, or 0 if unavailable."""
     try:
         return int(
             Path("/proc/thread-self/io").read_text().partition("\nwrite_bytes:")[2].split()[0]
@@ -74,9 +74,9 @@ def bytes_written_to_disk() -> int:
 
 
 def kill_during(steps: Callable[[], Iterator[None]], fraction: float) -> int:
-    """Run `steps` in a child process, and kill it about `fraction` into its third.
+    """Run `steps` in a child process, and kill it about `fraction` of the way into its third step.
 
-    Returns how many it completed.
+    Return the number of completed steps.
     """
     reading, writing = os.pipe()
     with warnings.catch_warnings(action="ignore", category=DeprecationWarning):

@@ -1,9 +1,8 @@
-"""A disk that remembers what was asked of it, and what a power loss at any point of it could leave
-behind.
+"""Recording of file operations, and the disk states that a power loss could leave behind.
 
-`RecordingFiles` is the real `Files` with a log. `crash_images` replays the log as the least that a
-file system promises: bytes are durable after an fsync of their file, names after an fsync of the
-directory, and before that anything may have happened.
+`RecordingFiles` is the real `Files` with a log. `crash_images` replays the log with the minimal
+guarantees of a file system: data is durable after an fsync of its file, and names after an fsync of
+their folder. Before that, a change may or may not have reached the disk.
 """
 
 from __future__ import annotations
@@ -20,9 +19,9 @@ from pinfold.backends.tiers.files import Files
 
 @define(frozen=True)
 class Operation:
-    """One call.
+    """One logged file operation.
 
-    `kind`: create, write, sync, rename, sync_directory, remove, or mark (a note by the test).
+    `kind` is create, write, sync, rename, sync_directory, remove, or mark (a note by the test).
     """
 
     kind: str
@@ -34,7 +33,7 @@ class Operation:
 
 
 class RecordingFiles(Files):
-    """`Files` that logs every change after it has been made."""
+    """A `Files` that logs every change after making it."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
@@ -75,22 +74,24 @@ class RecordingFiles(Files):
 
 
 class FailingFiles(RecordingFiles):
-    """A disk that can't be read while it is `failing`."""
+    """A `RecordingFiles` whose reads raise TierIo while `failing` is set."""
 
     failing = False
 
     @contextmanager
     def opened(self, name: str) -> Iterator[Callable[[int, int], bytes]]:
         if self.failing:
-            raise TierIo(f"reading {name}: the disk fails")
+            raise TierIo(f"reading {name}: disk failure (injected fault)")
         with super().opened(name) as read:
             yield read
 
 
 @define(frozen=True)
 class CrashImage:
-    """A possible disk state after a power failure: file contents by name, and the marks set before
-    it.
+    """A possible disk state after a power failure.
+
+    `files` has the contents by name, `marks` the marks set before the failure, and `story`
+    describes the point and kind of failure.
     """
 
     files: dict[str, bytes]
@@ -110,7 +111,7 @@ class _File:
     durable: bytearray
 
     def torn(self) -> bytes:
-        """The first half of what was not synced has arrived, the rest has not."""
+        """Return the content if only the first half of the unsynced bytes reached the disk."""
         durable = self.durable.ljust(len(self.current), b"\0")  # the file may have grown
         changed = [
             i for i, (new, old) in enumerate(zip(self.current, durable, strict=True)) if new != old
@@ -155,8 +156,9 @@ class _Disk:
 
 
 def crash_images(log: Sequence[Operation]) -> Iterator[CrashImage]:
-    """Yield the crash images after each prefix of `log`, with synced or current names and synced,
-    current or torn data.
+    """Yield the distinct crash images that are possible after each prefix of `log`.
+
+    They combine synced or current names with synced, current or torn data.
     """
     disk = _Disk()
     seen: set[tuple[object, ...]] = set()

@@ -1,8 +1,8 @@
-"""Known-bad stores. Each has one flaw, and names the tests of the kit that must see it.
+"""Deliberately faulty metadata stores, which validate the conformance suite.
 
-All are the reference store with one thing done wrong, as a real store might do it: by a cache, a
-batch limit, a text encoding, a lost error code. `BAD_STORES` lists them; `MemoryStoreKit` runs the
-kit on one of them.
+Each is the reference store with one realistic flaw, such as a cache, a batch limit, a text encoding
+or a lost error code, and names the tests that must detect it. `BAD_STORES` lists them, and
+`MemoryStoreKit` runs the suite on one of them.
 """
 
 from __future__ import annotations
@@ -36,6 +36,7 @@ class MemoryStoreKit(StoreConformance):
 
     @classmethod
     def over(cls, kind: type[MemoryStore]) -> Self:
+        """Return an instance of the suite that tests stores of the class `kind`."""
         kit = cls()
         kit.kind = kind
         return kit
@@ -63,7 +64,7 @@ class MemoryStoreKit(StoreConformance):
 
 
 class TurnsTuplesIntoLists(BadStore):
-    """Gives arrays as the decoder gives them."""
+    """Returns tuple records as lists, as a MessagePack or JSON decoder would."""
 
     seen_by = ("test_tuples_and_plain_types_come_back_exactly",)
 
@@ -73,7 +74,7 @@ class TurnsTuplesIntoLists(BadStore):
 
 
 class LosesNone(BadStore):
-    """Writes None as an empty value: no parent and an empty one become the same."""
+    """Stores None as an empty value, so that a missing parent and an empty one become equal."""
 
     seen_by = ("test_records_come_back_exactly",)
 
@@ -85,7 +86,7 @@ class LosesNone(BadStore):
 
 
 class RoundsIntegers(BadStore):
-    """Keeps numbers as 64-bit floats."""
+    """Stores integers as 64-bit floats."""
 
     seen_by = ("test_integers_of_63_bits_come_back",)
 
@@ -97,7 +98,7 @@ class RoundsIntegers(BadStore):
 
 
 class CutsLargeRecords(BadStore):
-    """Has a column of 64 KiB, and no error for what does not fit in it."""
+    """Silently truncates text to 64 KiB, as a fixed-size column would."""
 
     seen_by = ("test_large_records_come_back",)
 
@@ -109,7 +110,7 @@ class CutsLargeRecords(BadStore):
 
 
 class TurnsKeysIntoText(BadStore):
-    """Gives keys of bytes as text."""
+    """Returns bytes keys as strings."""
 
     seen_by = ("test_keys_of_every_kind_come_back_with_their_types",)
 
@@ -119,7 +120,7 @@ class TurnsKeysIntoText(BadStore):
 
 
 class JoinsKeys(BadStore):
-    """Writes the numbers of a key one after the other: (1, 23) and (12, 3) meet."""
+    """Concatenates the numbers of a tuple key, so that (1, 23) and (12, 3) collide."""
 
     seen_by = ("test_keys_that_look_alike_stay_apart",)
 
@@ -134,7 +135,7 @@ class JoinsKeys(BadStore):
 
 
 class ForgetsTheTable(BadStore):
-    """Deletes a key in every table."""
+    """Deletes a key from every table instead of only the given one."""
 
     seen_by = ("test_tables_stay_apart",)
 
@@ -151,7 +152,7 @@ class ForgetsTheTable(BadStore):
 
 
 class LeavesEmptyTablesOut(BadStore):
-    """Makes a table with its first record."""
+    """Omits empty tables from `load`, as if a table were created with its first record."""
 
     seen_by = ("test_a_load_has_every_table",)
 
@@ -160,7 +161,7 @@ class LeavesEmptyTablesOut(BadStore):
 
 
 class ScansInOrderOfArrival(BadStore):
-    """Gives what lies in a dictionary as it lies there."""
+    """Scans records in insertion order instead of key order."""
 
     seen_by = ("test_a_scan_is_in_the_stated_order",)
 
@@ -175,7 +176,7 @@ class ScansInOrderOfArrival(BadStore):
 
 
 class LosesATableOnReopening(BadStore):
-    """Keeps one table in a cache that dies with the handle."""
+    """Loses one table when reopened, as if the table existed only in the handle's cache."""
 
     seen_by = ("test_everything_is_there_after_reopening",)
 
@@ -185,7 +186,7 @@ class LosesATableOnReopening(BadStore):
 
 
 class KeepsReferences(BadStore):
-    """Gives the objects that were committed back from a cache."""
+    """Caches the committed record objects and returns them from `load`."""
 
     seen_by = ("test_committed_records_are_not_kept", "test_loaded_records_belong_to_the_caller")
 
@@ -213,7 +214,7 @@ class KeepsReferences(BadStore):
 
 
 class SharesLoadedRecords(BadStore):
-    """Loads once, and gives the same objects until the next commit."""
+    """Returns the same cached objects from every `load` until the next commit."""
 
     seen_by = ("test_loaded_records_belong_to_the_caller",)
     cache: dict[str, dict[Any, Any]] | None = None
@@ -234,7 +235,7 @@ class SharesLoadedRecords(BadStore):
 
 
 class ScansWhatIsThereNow(BadStore):
-    """Walks over the keys and looks each of them up when its turn comes."""
+    """Looks up each record lazily during a scan, so that the scan sees later commits."""
 
     seen_by = ("test_a_scan_is_one_snapshot",)
 
@@ -252,7 +253,7 @@ class ScansWhatIsThereNow(BadStore):
 
 
 class LoadsEverythingToScan(BadStore):
-    """Reads the whole store before it gives the first record."""
+    """Reads the whole store into memory before a scan yields its first record."""
 
     seen_by = ("test_a_scan_holds_a_bounded_part",)
 
@@ -260,12 +261,13 @@ class LoadsEverythingToScan(BadStore):
         rows = list(super().scan())
         for _, _, record in rows:
             if getattr(record, "data", b""):
-                record.data = bytes(bytearray(record.data))  # as if it came from a disk
+                # Allocate a new copy, as a read from disk would.
+                record.data = bytes(bytearray(record.data))
         return iter(rows)
 
 
 class TakesAnything(BadStore):
-    """Packs records without looking at them."""
+    """Stores records without validating them."""
 
     seen_by = ("test_what_could_not_come_back_is_refused",)
 
@@ -274,7 +276,7 @@ class TakesAnything(BadStore):
 
 
 class TurnsNamedKeysAway(BadStore):
-    """Skips keys of any but the plain types."""
+    """Silently drops writes whose key is a named tuple or an enum."""
 
     seen_by = ("test_named_tuples_and_enums_as_keys_find_their_records",)
 
@@ -285,7 +287,7 @@ class TurnsNamedKeysAway(BadStore):
 
 
 class ServesAfterClose(BadStore):
-    """Opens itself again when it is used."""
+    """Keeps serving calls after `close`."""
 
     seen_by = ("test_a_closed_store_refuses",)
 
@@ -294,7 +296,7 @@ class ServesAfterClose(BadStore):
 
 
 class ChangesItsIdentity(BadStore):
-    """Makes an id at each opening."""
+    """Generates a new store ID each time it is opened."""
 
     seen_by = ("test_the_identity_stays",)
 
@@ -304,7 +306,7 @@ class ChangesItsIdentity(BadStore):
 
 
 class HasEverybodysIdentity(BadStore):
-    """Has the same id wherever it is made."""
+    """Gives every store the same store ID."""
 
     seen_by = ("test_no_two_stores_have_one_identity",)
 
@@ -312,11 +314,8 @@ class HasEverybodysIdentity(BadStore):
         super().__init__(schema, store_id="0" * 32)
 
 
-# ---- the order and the whole of a commit
-
-
 class AppliesTheFirstWrite(BadStore):
-    """Collects a commit in a dictionary and does not replace what is there."""
+    """Keeps the first write to each key in a commit instead of the last."""
 
     seen_by = (
         "test_the_last_write_to_a_key_counts",
@@ -331,7 +330,7 @@ class AppliesTheFirstWrite(BadStore):
 
 
 class DeletesLast(BadStore):
-    """Sends the puts of a commit first and its deletes after them."""
+    """Applies all puts of a commit before its deletes."""
 
     seen_by = ("test_deletes_and_puts_of_one_commit_keep_their_order",)
 
@@ -340,7 +339,7 @@ class DeletesLast(BadStore):
 
 
 class ForgetsDeletes(BadStore):
-    """Writes what there is to write."""
+    """Ignores deletes."""
 
     seen_by = (
         "test_deleted_records_are_gone",
@@ -353,7 +352,7 @@ class ForgetsDeletes(BadStore):
 
 
 class DeletesUntilReopened(BadStore):
-    """Marks records as deleted in memory only."""
+    """Deletes records only in memory, so that they return when the store is reopened."""
 
     seen_by = ("test_deleted_records_stay_gone",)
     buried: Batch = ()
@@ -371,7 +370,7 @@ class DeletesUntilReopened(BadStore):
 
 
 class RefusesEmptyCommits(BadStore):
-    """Takes nothing to do for a mistake."""
+    """Returns NOT_DONE for an empty commit."""
 
     seen_by = ("test_an_empty_commit_is_done",)
 
@@ -380,7 +379,7 @@ class RefusesEmptyCommits(BadStore):
 
 
 class CutsLargeCommits(BadStore):
-    """Sends at most 128 writes in one transaction."""
+    """Splits a commit into separate transactions of at most 128 writes."""
 
     seen_by = ("test_a_large_commit_is_one_commit",)
 
@@ -392,7 +391,7 @@ class CutsLargeCommits(BadStore):
 
 
 class AppliesUntilItFails(BadStore):
-    """Encodes and writes record by record."""
+    """Applies writes one by one, so that an invalid write leaves the earlier ones applied."""
 
     seen_by = (
         "test_a_write_that_does_not_fit_changes_nothing",
@@ -410,11 +409,8 @@ class AppliesUntilItFails(BadStore):
         return tuple(batch)
 
 
-# ---- durability
-
-
 class _Unsynced(BadStore):
-    """Answers before it is durable; what is not durable at a crash is lost."""
+    """Base of the stores that return DONE before a commit is durable, so that a crash loses it."""
 
     def __init__(self, schema: Mapping[str, Any]) -> None:
         super().__init__(schema, sync=False)
@@ -425,7 +421,7 @@ class _Unsynced(BadStore):
 
 
 class LosesWhatItNeverSynced(_Unsynced):
-    """Syncs when it is closed."""
+    """Syncs only on a clean close."""
 
     seen_by = (
         "test_earlier_commits_survive_a_crash",
@@ -434,7 +430,7 @@ class LosesWhatItNeverSynced(_Unsynced):
 
 
 class SaysDoneBeforeItIsDurable(_Unsynced):
-    """Syncs a commit when the next one comes."""
+    """Syncs each commit only when the next commit starts."""
 
     seen_by = ("test_each_commit_is_durable_when_it_is_answered",)
 
@@ -444,7 +440,7 @@ class SaysDoneBeforeItIsDurable(_Unsynced):
 
 
 class TearsCommits(BadStore):
-    """Writes each record in place: a crash finds the last commit half done."""
+    """Writes records in place, so that a crash leaves the last commit half applied."""
 
     seen_by = ("test_a_commit_is_whole_after_a_crash",)
     last: Batch = ()
@@ -461,7 +457,7 @@ class TearsCommits(BadStore):
 
 
 class ForgetsItsTerm(BadStore):
-    """Keeps the term in memory, and notes it when it is closed."""
+    """Persists the term only on a clean close, so that a crash resets it."""
 
     seen_by = ("test_a_term_survives_a_crash",)
 
@@ -470,11 +466,8 @@ class ForgetsItsTerm(BadStore):
         self._medium.term = 0
 
 
-# ---- answers
-
-
 class LeavesHalfOfWhatFailed(BadStore):
-    """Does not roll back."""
+    """Leaves half of a failed commit applied instead of rolling it back."""
 
     seen_by = ("test_a_commit_that_did_not_happen_has_left_nothing",)
 
@@ -486,7 +479,7 @@ class LeavesHalfOfWhatFailed(BadStore):
 
 
 class SwallowsErrors(BadStore):
-    """Catches what goes wrong, and goes on."""
+    """Returns DONE for a commit that failed."""
 
     seen_by = ("test_a_failure_is_not_answered_done",)
 
@@ -496,7 +489,7 @@ class SwallowsErrors(BadStore):
 
 
 class KeepsItsOldFailure(BadStore):
-    """Never forgets an error."""
+    """Does not clear `failure` after a successful commit."""
 
     seen_by = ("test_after_a_commit_that_did_not_happen_the_same_writes_may_be_tried_again",)
     first: StoreError | None = None
@@ -508,7 +501,7 @@ class KeepsItsOldFailure(BadStore):
 
 
 class CallsUnknownNotDone(BadStore):
-    """Takes a time-out for a no."""
+    """Reports an unknown commit outcome as NOT_DONE."""
 
     seen_by = ("test_not_done_is_never_said_of_what_has_happened",)
 
@@ -518,7 +511,7 @@ class CallsUnknownNotDone(BadStore):
 
 
 class CallsUnknownDone(BadStore):
-    """Takes a time-out for a yes."""
+    """Reports an unknown commit outcome as DONE."""
 
     seen_by = ("test_done_is_never_said_of_what_may_not_have_happened",)
 
@@ -528,7 +521,7 @@ class CallsUnknownDone(BadStore):
 
 
 class TearsWhatIsUnknown(BadStore):
-    """Stops in the middle when the disk does not answer."""
+    """Applies half of a commit whose outcome is unknown."""
 
     seen_by = ("test_a_commit_of_unknown_outcome_is_whole",)
 
@@ -541,7 +534,7 @@ class TearsWhatIsUnknown(BadStore):
 
 
 class GoesOnAfterUnknown(BadStore):
-    """Takes the next commit as if nothing were the matter."""
+    """Keeps accepting calls after a commit with an unknown outcome."""
 
     seen_by = ("test_after_an_unknown_outcome_nothing_is_served_until_the_store_is_opened_again",)
 
@@ -551,11 +544,8 @@ class GoesOnAfterUnknown(BadStore):
         return outcome
 
 
-# ---- terms
-
-
 class IgnoresTheTerm(BadStore):
-    """Trusts its lock."""
+    """Commits without checking the term, relying on its lock alone."""
 
     seen_by = (
         "test_a_deposed_writer_cannot_commit",
@@ -568,7 +558,7 @@ class IgnoresTheTerm(BadStore):
 
 
 class TakesAnyTerm(BadStore):
-    """Writes down whatever term it is told."""
+    """Lets `fence` claim any term, even one that is not higher than the current term."""
 
     seen_by = ("test_terms_only_rise",)
 

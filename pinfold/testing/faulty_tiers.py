@@ -1,8 +1,7 @@
-"""Tiers that are wrong in one way each, and the kit test that was made to find it. A kit that
-passes one of them is broken.
+"""Deliberately faulty storage tiers, which validate the conformance suite.
 
-`BAD_TIERS` is the list; `tests/backends/test_tier_kit.py` proves that each fails its own test and
-no other.
+`BAD_TIERS` pairs each tier with the test that must detect its flaw.
+`tests/backends/test_tier_kit.py` checks that each fails that test and no other.
 """
 
 from __future__ import annotations
@@ -59,11 +58,8 @@ class MemoryTierKit(TierConformance):
         tier.corrupt(sample.copy, block)
 
 
-# ---- in memory: sealing
-
-
 class SealsEarly(MemoryTier):
-    """Seals, and so publishes, before all bytes have come."""
+    """Seals an instance before all its blocks have arrived."""
 
     def verify(self, instance: Instance, spec: Spec, manifest: bytes) -> bytes:
         holding = self._held.get((instance.copy, instance.slots))
@@ -74,7 +70,7 @@ class SealsEarly(MemoryTier):
 
 
 class SealsAnyManifest(MemoryTier):
-    """Compares the bytes with what the writer announced, and never with the manifest."""
+    """Verifies the data against the writer's checksums, but not against the manifest."""
 
     def verify(self, instance: Instance, spec: Spec, manifest: bytes) -> bytes:
         found = self._held.get((instance.copy, instance.slots))
@@ -86,14 +82,14 @@ class SealsAnyManifest(MemoryTier):
 
 
 class TrustsTheWriter(MemoryTier):
-    """Verifies what the writer announced and not what is there."""
+    """Verifies the writer's checksums without reading the stored data."""
 
     def _sums(self, holding: Holding) -> tuple[int, ...]:
         return tuple([announced for announced in holding.checksums if announced is not None])
 
 
 class ReadsUnsealed(MemoryTier):
-    """Lets a torn write be seen: what has not been verified can be read."""
+    """Lets unsealed blocks be read, which exposes torn writes."""
 
     def _find_sealed(self, instance: Instance, spec: Spec, blocks: Sequence[int]) -> Holding:
         holding = self._find(instance, spec)
@@ -103,7 +99,7 @@ class ReadsUnsealed(MemoryTier):
 
 
 class OverwritesSealed(MemoryTier):
-    """Takes writes to a sealed copy."""
+    """Accepts writes to a sealed instance."""
 
     def _holding_for(self, instance: Instance, spec: Spec) -> Holding:
         holding = self._held.get((instance.copy, instance.slots))
@@ -111,14 +107,14 @@ class OverwritesSealed(MemoryTier):
 
 
 class IgnoresChecksums(MemoryTier):
-    """Computes the checksums of what it returns, and compares them with nothing."""
+    """Computes the checksums of loaded blocks, but does not compare them with the sealed ones."""
 
     def _checked(self, holding: Holding, blocks: Sequence[int], data: Payload) -> tuple[int, ...]:
         return checksums(holding.spec.checksum, data)
 
 
 class KeepsTheFirstWrite(MemoryTier):
-    """A block that is written again keeps its first bytes."""
+    """Keeps a block's first data when the block is rewritten."""
 
     def _put(self, instance: Instance, block: int, view: memoryview) -> None:
         if (instance.copy, instance.slots, block) not in self._bytes:
@@ -126,7 +122,7 @@ class KeepsTheFirstWrite(MemoryTier):
 
 
 class TakesAnySize(MemoryTier):
-    """Cuts or fills a buffer of the wrong size."""
+    """Truncates or pads a buffer of the wrong size instead of refusing it."""
 
     def write(
         self,
@@ -144,18 +140,15 @@ class TakesAnySize(MemoryTier):
         super().write(instance, spec, blocks, checksums, data)
 
 
-# ---- in memory: whose bytes
-
-
 class ReturnsInItsOwnOrder(MemoryTier):
-    """Returns blocks in ascending order, whatever was asked for."""
+    """Returns blocks in ascending order instead of the requested order."""
 
     def load(self, instance: Instance, spec: Spec, blocks: Sequence[int]) -> Loaded:
         return super().load(instance, spec, sorted(blocks))
 
 
 class BoundToItsThread(MemoryTier):
-    """Works only in the thread that made it."""
+    """Works only in the thread that created it."""
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
@@ -168,7 +161,7 @@ class BoundToItsThread(MemoryTier):
 
 
 class ReadsAnotherCopy(MemoryTier):
-    """Finds bytes by their sizes: with two such copies it reads the older one."""
+    """Looks up data by block sizes, and so reads the older of two copies with equal sizes."""
 
     def load(self, instance: Instance, spec: Spec, blocks: Sequence[int]) -> Loaded:
         same = [h for h in self._held.values() if h.sealed and h.spec.sizes == spec.sizes]
@@ -178,7 +171,7 @@ class ReadsAnotherCopy(MemoryTier):
 
 
 class KeepsGivenBuffers(MemoryTier):
-    """Keeps the caller's buffer in place of a copy."""
+    """Retains the caller's buffer instead of copying it."""
 
     def _put(self, instance: Instance, block: int, view: memoryview) -> None:
         self._bytes[(instance.copy, instance.slots, block)] = view  # type: ignore[assignment]
@@ -189,7 +182,7 @@ class KeepsGivenBuffers(MemoryTier):
 
 
 class ReturnsViews(MemoryTier):
-    """Returns windows into its slab, which the next copy in these slots overwrites."""
+    """Returns views into its slab, which the next copy in the same slots overwrites."""
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
@@ -213,11 +206,8 @@ class ReturnsViews(MemoryTier):
                 self._slab[slots[0][0], block][0] ^= 1
 
 
-# ---- in memory: letting go, telling
-
-
 class ReadsReleased(MemoryTier):
-    """Still has the old bytes of what was released."""
+    """Keeps serving the data of a released instance."""
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
@@ -242,7 +232,7 @@ class ReadsReleased(MemoryTier):
 
 
 class ReleasesOnce(MemoryTier):
-    """Complains about a second release."""
+    """Raises an error when an instance is released twice."""
 
     def release(self, instance: Instance) -> None:
         if not self._closed and instance.copy not in {copy for copy, _ in self._held}:
@@ -251,7 +241,7 @@ class ReleasesOnce(MemoryTier):
 
 
 class ReleasesByCopy(MemoryTier):
-    """Lets go of whatever instance the copy has now."""
+    """Releases a copy's current instance, even if the call names its former slots."""
 
     def release(self, instance: Instance) -> None:
         for held in [h.instance for h in self._held.values() if h.instance.copy == instance.copy]:
@@ -260,7 +250,7 @@ class ReleasesByCopy(MemoryTier):
 
 
 class ReleasesNeighbours(MemoryTier):
-    """Lets go of everything that is not sealed, too."""
+    """Also releases all unsealed instances on every release."""
 
     def release(self, instance: Instance) -> None:
         super().release(instance)
@@ -269,7 +259,7 @@ class ReleasesNeighbours(MemoryTier):
 
 
 class ScanTellsUnsealed(MemoryTier):
-    """Tells of copies whose bytes have come but were never verified."""
+    """Reports fully written but unsealed copies in a scan."""
 
     def scan(self) -> ScanReport:
         extra = [
@@ -286,9 +276,7 @@ class ScanTellsUnsealed(MemoryTier):
 
 
 class ListsSealedOnly(MemoryTier):
-    """Leaves out of `copies` what is being written, so that nobody ever collects what a dead writer
-    left.
-    """
+    """Omits unsealed copies from `copies`, so that a crashed writer's data is never collected."""
 
     def copies(self, sought: Sequence[CopyId] = ()) -> tuple[CopyId, ...]:
         sealed = {copy for (copy, _), holding in self._held.items() if holding.sealed}
@@ -296,35 +284,32 @@ class ListsSealedOnly(MemoryTier):
 
 
 class LeaksRoom(MemoryTier):
-    """A write that was refused for room keeps the room it did not get."""
+    """Counts a write that failed for lack of space toward its used capacity."""
 
     def _admit(self, instance: Instance, spec: Spec) -> None:
         self.used_bytes += spec.size_bytes
         if self.capacity_bytes is not None and self.used_bytes > self.capacity_bytes:
-            raise TierFull(f"no room for {instance.copy}")
+            raise TierFull(f"no space for {instance.copy}")
 
 
 class AnswersWhenClosed(MemoryTier):
-    """Goes on after `close`."""
+    """Keeps serving calls after `close`."""
 
     def close(self) -> None:
         super().close()
         self._closed = False
 
 
-# ---- the list
-
-
 @define(frozen=True)
 class BadTier:
-    """A deliberately faulty `tier` that fails only `test` of the suite `kit`."""
+    """A deliberately faulty `tier` that fails only `test` of the conformance suite `kit`."""
 
     tier: type
     kit: type[TierConformance]
     test: str
 
     def conformance(self) -> type[TierConformance]:
-        """The kit over the bad tier."""
+        """Return the conformance suite applied to the faulty tier."""
         return type(f"{self.tier.__name__}Kit", (self.kit,), {"make": self.tier})
 
 
@@ -342,7 +327,7 @@ class SsdTierKit(FileTierConformance):
 
 
 class PublishesInOrder(SsdTier):
-    """Base of those that do the steps of publishing in a wrong order, or leave one out."""
+    """Base of the tiers that reorder or omit steps of publishing a file."""
 
     steps: tuple[str, ...] = ("write", "sync", "rename", "sync_directory")
 
@@ -362,25 +347,25 @@ class PublishesInOrder(SsdTier):
 
 
 class NeverSyncs(PublishesInOrder):
-    """Renames bytes that are not on the disk yet."""
+    """Renames a file without syncing its data."""
 
     steps = ("write", "rename", "sync_directory")
 
 
 class SyncsBeforeHeader(PublishesInOrder):
-    """Writes the header after the last sync of the file."""
+    """Writes the header after the file's last sync."""
 
     steps = ("sync", "write", "rename", "sync_directory")
 
 
 class ForgetsTheDirectory(PublishesInOrder):
-    """Reports as sealed what has no durable name."""
+    """Reports a copy as sealed without syncing the folder, so that its name is not durable."""
 
     steps = ("write", "sync", "rename")
 
 
 class WritesInPlace(SsdTier):
-    """Lets a torn write be seen: the published name is there before the bytes are."""
+    """Creates the published name before writing the data, which exposes torn writes."""
 
     def _publish(self, copy: CopyId, writing: Writing, header: Header) -> None:
         part, final = partial_name(copy), published_name(copy)
@@ -397,7 +382,7 @@ class WritesInPlace(SsdTier):
 
 
 class LetsEverybodyRead(SsdTier):
-    """Publishes for all users of the machine."""
+    """Makes published files readable by all users of the host."""
 
     def _published(self, header: Header) -> None:
         super()._published(header)
@@ -405,7 +390,7 @@ class LetsEverybodyRead(SsdTier):
 
 
 class TakesAbsenceForLoss(SsdTier):
-    """Looks for the mark once, and never again."""
+    """Checks the ownership marker only in `claim`, so that an unmounted disk looks empty."""
 
     def claim(self, mark: str, *, marked: bool, used: bool) -> None:
         super().claim(mark, marked=marked, used=used)
@@ -413,7 +398,7 @@ class TakesAbsenceForLoss(SsdTier):
 
 
 class TakesAnyFolder(SsdTier):
-    """Puts its own mark over another's."""
+    """Overwrites the ownership marker of another owner."""
 
     def claim(self, mark: str, *, marked: bool, used: bool) -> None:
         if self._files.marked():
@@ -422,16 +407,14 @@ class TakesAnyFolder(SsdTier):
 
 
 class MarksMountPoints(SsdTier):
-    """Takes a disk that is away for a new one."""
+    """Marks the empty mount point of an unmounted disk as a new folder."""
 
     def claim(self, mark: str, *, marked: bool, used: bool) -> None:
         super().claim(mark, marked=False, used=used)
 
 
 class ResurrectsUnpublished(SsdTier):
-    """Takes every file that looks whole for published when it opens, also one that was never
-    verified.
-    """
+    """Publishes every complete file when it is opened, even one that was never verified."""
 
     def write(
         self,
@@ -468,14 +451,14 @@ class ResurrectsUnpublished(SsdTier):
 
 
 class TrustsHeaders(SsdTier):
-    """Scans without reading the blocks."""
+    """Scans without verifying the blocks."""
 
     def scan(self, *, verify_bytes: bool = True) -> ScanReport:
         return super().scan(verify_bytes=False)
 
 
 class TakesFailuresForDamage(SsdTier):
-    """Gives up what it could not read once."""
+    """Reports a copy as corrupt after a single read error."""
 
     def scan(self, *, verify_bytes: bool = True) -> ScanReport:
         report = super().scan(verify_bytes=verify_bytes)
@@ -483,7 +466,7 @@ class TakesFailuresForDamage(SsdTier):
 
 
 class TakesNamesForFiles(SsdTier):
-    """Deletes whatever has the name of an unpublished copy."""
+    """Deletes anything with the name of an unpublished copy, even a folder."""
 
     def _take_stock(self) -> None:
         for path in self._files.directory.glob("*.part/"):
@@ -492,7 +475,7 @@ class TakesNamesForFiles(SsdTier):
 
 
 class SharesItsDirectory(SsdTier):
-    """Opens a directory that another tier has open."""
+    """Opens a folder that another tier has open."""
 
     def __init__(
         self, directory: Path, *, capacity_bytes: int | None = None, files: Files | None = None
@@ -503,7 +486,7 @@ class SharesItsDirectory(SsdTier):
 
 
 class EmptiesOnClose(SsdTier):
-    """Takes its files along when it closes."""
+    """Deletes its published files when it is closed."""
 
     def close(self) -> None:
         for path in self._files.directory.glob("*.blocks"):
@@ -513,7 +496,7 @@ class EmptiesOnClose(SsdTier):
 
 
 class DeletesStrangers(SsdTier):
-    """Cleans up what is not its own."""
+    """Deletes foreign files during a scan."""
 
     def scan(self, *, verify_bytes: bool = True) -> ScanReport:
         report = super().scan(verify_bytes=verify_bytes)

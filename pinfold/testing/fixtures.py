@@ -1,4 +1,4 @@
-"""pytest fixtures of the chaos kit.
+"""pytest fixtures for chaos tests.
 
 Enable them with `pytest_plugins = ["pinfold.testing.fixtures"]`.
 """
@@ -21,8 +21,9 @@ def chaos_options() -> ClusterOptions:
 
 @pytest.fixture
 def chaos_cluster(chaos_options: ClusterOptions) -> Iterator[ChaosCluster]:
-    """A running `ChaosCluster`: by default a directory, the nodes n1, n2 and n3, and a store named
-    `shared`.
+    """A running `ChaosCluster`.
+
+    By default it has a directory, the nodes n1, n2 and n3, and a shared store named `shared`.
     """
     with ChaosCluster(chaos_options) as cluster:
         yield cluster

@@ -1,5 +1,6 @@
-"""Records and keys that the conformance kit for stores works with: every shape that a record may
-have, and keys that are easily taken for one another.
+"""Test data for the metadata store conformance suite.
+
+The records cover every supported field type, and the keys include ones that are easily confused.
 """
 
 from __future__ import annotations
@@ -14,14 +15,14 @@ from pinfold.core.plain import INT_MAX
 
 @define
 class Left:
-    """One of two that a field may hold."""
+    """The first alternative of a union-typed field."""
 
     reason: str
 
 
 @define
 class Right:
-    """The other."""
+    """The second alternative of a union-typed field."""
 
     deadline_ms: int
     tier: Tier
@@ -29,7 +30,7 @@ class Right:
 
 @define
 class Place:
-    """A record in a record."""
+    """A record that is nested in another record."""
 
     node: str
     tier: Tier
@@ -38,7 +39,7 @@ class Place:
 
 @define
 class Sample:
-    """A record with a field of each kind."""
+    """A record with a field of each supported type."""
 
     name: str
     data: bytes
@@ -54,7 +55,7 @@ class Sample:
 
 @define
 class Small:
-    """A record that is quick to make."""
+    """A small record that is cheap to create."""
 
     value: int
     text: str = ""
@@ -131,7 +132,7 @@ KEYS: Final[tuple[Any, ...]] = (
     (12, 3),
     (2**63 - 1, -(2**63)),
 )
-"""All different, and none may be taken for another."""
+"""Distinct keys that a careless encoding would confuse."""
 
 ORDERED_KEYS: Final[tuple[tuple[Any, ...], ...]] = (
     (b"", b"\0", b"a", b"a\0", b"b", b"\xff"),
@@ -139,4 +140,4 @@ ORDERED_KEYS: Final[tuple[tuple[Any, ...], ...]] = (
     ("", "a", "aa", "b", "\u00e4", "\uffff", "\U0001f511"),
     ((), (-1,), (-1, 5), (0,), (0, -1), (0, 0), (0, 0, 0), (1,), (256,)),
 )
-"""Kind by kind, in the order in which a scan must give them."""
+"""Keys grouped by type, in the order in which a scan must yield them."""

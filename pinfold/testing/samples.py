@@ -1,4 +1,4 @@
-"""Copies to put into tiers: bytes that follow from numbers, with their checksums and manifest."""
+"""Test copies for storage tiers, with deterministic data, checksums and manifest."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Sample:
 
 
 def content(number: int, block: int, size: int) -> bytes:
-    """`size` bytes that depend on all three numbers."""
+    """Return `size` pseudorandom bytes that depend on all three arguments."""
     return hashlib.shake_128(f"{number}/{block}/{size}".encode()).digest(size)
 
 
@@ -46,7 +46,7 @@ def make_sample(
 ) -> Sample:
     """Build test copy `number`.
 
-    The data, and the sizes unless given, depend on the number (one block is empty).
+    The data depends on `number`. So do the default block sizes, which include one empty block.
     """
     sizes = sizes or (90 + number % 7, 0, 100, 41 + number % 11)
     key = Key("tenant", "model", "r1", Layout(), f"prefix-{number}", len(sizes))

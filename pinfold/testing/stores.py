@@ -6,9 +6,9 @@
         def crash(self, store): ...               # simulate a power failure and reopen it
 
 pytest collects the subclass, or `run_store_kit` runs it directly. Tests that need the optional
-hooks `usurp` and `inject` are skipped without them. A store in local files also meets failing syncs
-and SIGKILL, whatever its `crash` hook does. For each other test, `pinfold.testing.faulty_stores`
-has a store that fails it.
+hooks `usurp` and `inject` are skipped without them. A store in local files is also tested with
+failing syncs and SIGKILL, regardless of its `crash` hook. For each other test,
+`pinfold.testing.faulty_stores` has a store that fails it.
 
 `StoreContents` tests round-tripping, ordering and isolation. `StoreConformance` adds crashes,
 outcomes and terms.
@@ -51,13 +51,16 @@ from pinfold.testing.records import (
 
 
 def check(condition: bool, message: str) -> None:
-    """An assertion that also holds under `python -O`."""
+    """Raise AssertionError unless `condition` is true, even under `python -O`."""
     if not condition:
         raise AssertionError(message)
 
 
 def same(got: Any, wanted: Any, what: str) -> None:
-    """Equal, and of the same types all the way down: 1, 1.0 and True are equal and not the same."""
+    """Assert that two values are equal and have the same types at every level.
+
+    For example, 1, 1.0 and True are equal but not identical.
+    """
     check(
         got == wanted and typed(got) == typed(wanted),
         f"{what}: {str(got)[:200]} instead of {str(wanted)[:200]}",
@@ -65,8 +68,9 @@ def same(got: Any, wanted: Any, what: str) -> None:
 
 
 def typed(value: Any) -> Any:
-    """`value` with the name of each type in it. Named tuples and enums in records keep their
-    types.
+    """Return the structure of `value` with each leaf replaced by the name of its type.
+
+    Named tuples and enums inside records keep their own type names.
     """
     if isinstance(value, dict):
         return {(typed(key), key): typed(item) for key, item in value.items()}
@@ -79,7 +83,7 @@ def typed(value: Any) -> Any:
 
 
 def refused(call: Callable[[], Any], kind: type[Exception], what: str) -> None:
-    """`call` must raise `kind`."""
+    """Assert that `call` raises `error_type`."""
     try:
         got = call()
     except kind:
@@ -98,7 +102,8 @@ def run_store_kit(kit: StoreKit) -> dict[str, str]:
             getattr(kit, name)()
         except SkipTest:
             continue
-        except Exception as error:  # noqa: BLE001 - a store under test may raise anything, and that is a failure too
+        # Any exception from the store under test is a test failure.
+        except Exception as error:  # noqa: BLE001
             failed[name] = f"{type(error).__name__}: {error}"
     return failed
 
@@ -106,10 +111,8 @@ def run_store_kit(kit: StoreKit) -> dict[str, str]:
 class StoreKit(ABC):
     """The three required and two optional hooks of the store suite.
 
-    The subclass closes stores that a failed test leaves open.
+    The subclass must close stores that a failed test leaves open.
     """
-
-    # ---- what a subclass gives
 
     @abstractmethod
     def make_store(self, schema: Mapping[str, Any]) -> MetadataStore:
@@ -131,13 +134,15 @@ class StoreKit(ABC):
         """Inject `fault` into the next commit of `store`."""
         raise SkipTest("the `inject` hook is not implemented")
 
-    # ---- tools
-
     def new(self) -> MetadataStore:
+        """Create an empty store with the suite's schema."""
         return self.make_store(KIT_SCHEMA)
 
     def put(self, store: MetadataStore, *writes: tuple[str, Any, Any]) -> None:
-        """Commit from a separate thread, because a store must accept calls from any thread."""
+        """Commit `writes` and assert that the outcome is DONE.
+
+        The commit runs in a separate thread, because a store must accept calls from any thread.
+        """
         with ThreadPoolExecutor(1) as thread:
             outcome = thread.submit(store.commit, list(writes)).result()
         check(
@@ -146,9 +151,11 @@ class StoreKit(ABC):
         )
 
     def rows(self, store: MetadataStore, table: str) -> dict[Any, Any]:
+        """Return the records of `table` by key."""
         return store.load().get(table, {})
 
     def holds(self, store: MetadataStore, table: str, wanted: Mapping[Any, Any], what: str) -> None:
+        """Assert that `table` contains exactly the records `wanted`. `what` labels a failure."""
         same(self.rows(store, table), dict(wanted), what)
 
 
@@ -156,31 +163,33 @@ LARGE_COMMIT: Final = 3000
 SCAN_RECORDS: Final = 1500
 SCAN_RECORD_BYTES: Final = 8192
 SCAN_SHARE: Final = 3
-"""A scan may hold a third of what the store holds, at most."""
+"""A scan's peak memory must stay below the store's size divided by this."""
 
 
 class StoreContents(StoreKit):
-    """Exactness, order, isolation."""
-
-    # ---- exactly what was committed
+    """The tests of round-tripping, ordering and isolation."""
 
     def test_records_come_back_exactly(self) -> None:
+        """Records round-trip with their exact values and types."""
         with self.new() as store:
             self.put(store, *(("samples", key, record) for key, record in SAMPLES.items()))
             self.holds(store, "samples", SAMPLES, "after a commit")
 
     def test_tuples_and_plain_types_come_back_exactly(self) -> None:
+        """Tuples of plain values round-trip with their exact types."""
         with self.new() as store:
             self.put(store, *(("facts", key, record) for key, record in DURABLE.items()))
             self.holds(store, "facts", DURABLE, "after a commit")
 
     def test_integers_of_63_bits_come_back(self) -> None:
+        """Integers of up to 63 bits round-trip without rounding."""
         with self.new() as store:
             self.put(store, *(("small", n, Small(number)) for n, number in enumerate(INTEGERS)))
             got = [record.value for _, _, record in store.scan()]
             check(got == list(INTEGERS), f"{got} instead of {list(INTEGERS)}")
 
     def test_everything_is_there_after_reopening(self) -> None:
+        """The records of all tables survive a clean close and reopen."""
         store = self.new()
         self.put(store, ("small", 1, Small(1)), ("others", 1, Small(2)))
         with self.reopen(store) as again:
@@ -188,6 +197,7 @@ class StoreContents(StoreKit):
             self.holds(again, "others", {1: Small(2)}, "after reopening")
 
     def test_keys_of_every_kind_come_back_with_their_types(self) -> None:
+        """Keys of type str, bytes, int and tuple keep their types."""
         with self.new() as store:
             keys: tuple[Any, ...] = ("a", b"a", 5, (5, 6))
             self.put(store, *(("small", key, Small(1)) for key in keys))
@@ -195,6 +205,7 @@ class StoreContents(StoreKit):
             check(got == {typed(key) for key in keys}, f"keys came back as {got}")
 
     def test_named_tuples_and_enums_as_keys_find_their_records(self) -> None:
+        """A named tuple or enum key is stored as the equal tuple or int."""
         with self.new() as store:
             self.put(store, ("small", CopyId(1, 2, 3), Small(1)), ("small", Tier.SSD, Small(2)))
             self.holds(
@@ -205,6 +216,7 @@ class StoreContents(StoreKit):
             )
 
     def test_keys_that_look_alike_stay_apart(self) -> None:
+        """Distinct keys with similar encodings do not collide."""
         with self.new() as store:
             self.put(store, *(("small", key, Small(number)) for number, key in enumerate(KEYS)))
             got = sorted(record.value for _, _, record in store.scan())
@@ -214,6 +226,7 @@ class StoreContents(StoreKit):
             )
 
     def test_tables_stay_apart(self) -> None:
+        """Deleting a key in one table leaves the same key in another table."""
         with self.new() as store:
             self.put(store, ("small", 1, Small(1)), ("others", 1, Small(2)))
             self.put(store, ("small", 1, None))
@@ -221,6 +234,7 @@ class StoreContents(StoreKit):
             self.holds(store, "others", {1: Small(2)}, "the same key in another table")
 
     def test_a_load_has_every_table(self) -> None:
+        """`load` returns every table of the schema, even an empty one."""
         with self.new() as store:
             check(
                 list(store.load()) == sorted(KIT_SCHEMA),
@@ -228,6 +242,7 @@ class StoreContents(StoreKit):
             )
 
     def test_a_scan_is_in_the_stated_order(self) -> None:
+        """A scan is ordered by table name and then by encoded key."""
         with self.new() as store:
             keys = [key for kind in ORDERED_KEYS for key in kind]
             shuffled = sorted(range(len(keys)), key=lambda n: (n * 7919) % len(keys))
@@ -238,20 +253,21 @@ class StoreContents(StoreKit):
             check(got == wanted, f"order of a scan: {got}")
 
     def test_large_records_come_back(self) -> None:
+        """A record of 1 MiB round-trips without truncation."""
         with self.new() as store:
             data = bytes(range(256)) * 4096
             self.put(store, ("small", 1, Small(1, "t" * 70_000, data)))
             self.holds(store, "small", {1: Small(1, "t" * 70_000, data)}, "a record of 1 MiB")
 
-    # ---- one commit
-
     def test_an_empty_commit_is_done(self) -> None:
+        """An empty commit and the deletion of a missing key both return DONE."""
         with self.new() as store:
             self.put(store)
             self.put(store, ("small", 1, None))
             self.holds(store, "small", {}, "after deleting what was not there")
 
     def test_the_last_write_to_a_key_counts(self) -> None:
+        """The last of several writes to one key in a commit wins."""
         with self.new() as store:
             self.put(
                 store,
@@ -278,6 +294,7 @@ class StoreContents(StoreKit):
             check(1 not in self.rows(store, "others"), "a deleted record is still there")
 
     def test_deleted_records_stay_gone(self) -> None:
+        """A deletion survives both a reopen and a crash."""
         store = self.new()
         self.put(store, ("samples", 1, SAMPLES["full"]))
         self.put(store, ("samples", 1, None))
@@ -290,6 +307,7 @@ class StoreContents(StoreKit):
             check(1 not in self.rows(store, "samples"), "a deleted record came back after a crash")
 
     def test_a_large_commit_is_one_commit(self) -> None:
+        """A commit of thousands of writes is atomic."""
         with self.new() as store:
             writes = [("small", n, Small(n)) for n in range(LARGE_COMMIT)]
             with suppress(StoreError):
@@ -301,9 +319,8 @@ class StoreContents(StoreKit):
                 "a large commit was only partly applied",
             )
 
-    # ---- nobody shares anything
-
     def test_committed_records_are_not_kept(self) -> None:
+        """Modifying a record after its commit does not change the store."""
         with self.new() as store:
             record = Small(1)
             self.put(store, ("small", 1, record))
@@ -314,6 +331,7 @@ class StoreContents(StoreKit):
             )
 
     def test_loaded_records_belong_to_the_caller(self) -> None:
+        """Modifying a loaded record does not change the store."""
         with self.new() as store:
             self.put(store, ("others", 1, Small(1)))
             self.rows(store, "others")[1].value = 2
@@ -323,6 +341,7 @@ class StoreContents(StoreKit):
             )
 
     def test_a_scan_is_one_snapshot(self) -> None:
+        """A scan does not see a concurrent commit. It may raise ScanInterrupted instead."""
         with self.new() as store:
             self.put(store, *(("small", n, Small(n)) for n in range(1000)))
             scan = store.scan()
@@ -339,6 +358,7 @@ class StoreContents(StoreKit):
                 )
 
     def test_a_scan_holds_a_bounded_part(self) -> None:
+        """A scan uses much less memory than the store's size."""
         with self.new() as store:
             for start in range(0, SCAN_RECORDS, 100):
                 self.put(store, *(("small", n, self._wide(n)) for n in range(start, start + 100)))
@@ -355,9 +375,8 @@ class StoreContents(StoreKit):
     def _wide(self, number: int) -> Small:
         return Small(number, "", number.to_bytes(4, "big") * (SCAN_RECORD_BYTES // 4))
 
-    # ---- what does not fit
-
     def test_what_could_not_come_back_is_refused(self) -> None:
+        """A write whose table, key or record would not round-trip raises StoreUnfit."""
         mutable: Any = bytearray()
         wrong: Iterable[tuple[str, Any, Any]] = (
             ("nowhere", 1, Small(1)),
@@ -385,6 +404,7 @@ class StoreContents(StoreKit):
                 )  # type: ignore[misc]
 
     def test_a_write_that_does_not_fit_changes_nothing(self) -> None:
+        """A commit with one invalid write applies none of its writes."""
         with self.new() as store:
             with suppress(StoreError):
                 store.commit([("others", 1, Small(1)), ("others", 2, (1,))])
@@ -394,7 +414,7 @@ class StoreContents(StoreKit):
 __all__ = ["StoreConformance", "run_store_kit"]
 
 BATCH = [("small", n, Small(n)) for n in range(4)]
-"""A commit that is easily torn."""
+"""A commit of several writes, so that a partial application is detectable."""
 KILLS: Final = 16
 KILLED_WRITES: Final = 50
 
@@ -405,8 +425,6 @@ class StoreConformance(StoreContents):
     Implement `make_store`, `reopen`, `crash`, and optionally `usurp`, `inject`.
     """
 
-    # ---- durable and whole
-
     def test_earlier_commits_survive_a_crash(self) -> None:
         store = self.new()
         for n in range(5):
@@ -416,6 +434,7 @@ class StoreConformance(StoreContents):
             check(not missing, f"commits {missing} of 5 returned DONE but were lost")
 
     def test_each_commit_is_durable_when_it_is_answered(self) -> None:
+        """A commit that returned DONE survives an immediate crash."""
         store = self.new()
         for n in range(4):
             self.put(store, ("small", n, Small(n)))
@@ -424,15 +443,16 @@ class StoreConformance(StoreContents):
         store.close()
 
     def test_a_commit_is_whole_after_a_crash(self) -> None:
+        """After a crash, the last commit is either fully applied or not at all."""
         store = self.new()
         self.put(store, *BATCH)
         with self.crash(store) as store:
             self._whole(store, "after a crash")
 
     def _in_local_files(self) -> tuple[MetadataStore, bool]:
-        """A new store, and whether it opens all its files with O_DSYNC.
+        """Create a store, and return it with whether all its files are open with O_DSYNC.
 
-        Skips the test if it writes no local file.
+        Skips the test if the store writes no local file.
         """
         before = crashes.writable_files()
         store = self.new()
@@ -451,6 +471,7 @@ class StoreConformance(StoreContents):
         return store, bool(files) and all(files)
 
     def test_a_commit_is_not_done_without_a_sync(self) -> None:
+        """A commit does not return DONE if all syncs fail, unless its files use O_DSYNC."""
         store, synchronous = self._in_local_files()
         with store, ThreadPoolExecutor(1) as thread:
             thread.submit(crashes.fail_syncs_in_this_thread).result()
@@ -459,6 +480,7 @@ class StoreConformance(StoreContents):
             check(synchronous or not done, "a commit returned DONE although no sync succeeded")
 
     def test_a_killed_writer_leaves_whole_commits(self) -> None:
+        """SIGKILL during a commit neither tears that commit nor loses an earlier one."""
         store, _ = self._in_local_files()
 
         def commits() -> Iterator[None]:
@@ -484,7 +506,7 @@ class StoreConformance(StoreContents):
             check(min(found) >= done, f"commit {done} returned DONE but was lost to SIGKILL")
 
     def _whole(self, store: MetadataStore, when: str) -> bool:
-        """Whether BATCH is there; nothing in between."""
+        """Assert that `BATCH` is applied fully or not at all, and return whether it is applied."""
         found = len(self.rows(store, "small"))
         check(
             found in (0, len(BATCH)),
@@ -492,9 +514,8 @@ class StoreConformance(StoreContents):
         )
         return found > 0
 
-    # ---- outcomes
-
     def test_a_commit_that_did_not_happen_has_left_nothing(self) -> None:
+        """A commit that returns NOT_DONE has no effect, even after a reopen."""
         store = self.new()
         self.inject(store, Fault.REFUSED)
         if store.commit(BATCH) is Outcome.NOT_DONE:
@@ -509,6 +530,7 @@ class StoreConformance(StoreContents):
                 )
 
     def test_after_a_commit_that_did_not_happen_the_same_writes_may_be_tried_again(self) -> None:
+        """A failed commit can be retried, and the successful retry clears `failure`."""
         with self.new() as store:
             self.inject(store, Fault.REFUSED)
             store.commit(BATCH)
@@ -516,6 +538,7 @@ class StoreConformance(StoreContents):
             check(store.failure is None, "`failure` was not cleared by a successful commit")
 
     def test_a_failure_is_not_answered_done(self) -> None:
+        """A failed commit does not return DONE, and sets `failure`."""
         with self.new() as store:
             self.inject(store, Fault.REFUSED)
             outcome = store.commit(BATCH)
@@ -523,6 +546,7 @@ class StoreConformance(StoreContents):
             check(isinstance(store.failure, StoreError), "a failed commit did not set `failure`")
 
     def test_not_done_is_never_said_of_what_has_happened(self) -> None:
+        """A commit that was applied never returns NOT_DONE."""
         store = self.new()
         self.inject(store, Fault.UNKNOWN_DONE)
         outcome = store.commit(BATCH)
@@ -533,6 +557,7 @@ class StoreConformance(StoreContents):
             )
 
     def test_done_is_never_said_of_what_may_not_have_happened(self) -> None:
+        """A commit that was lost never returns DONE."""
         store = self.new()
         self.inject(store, Fault.UNKNOWN_LOST)
         outcome = store.commit(BATCH)
@@ -543,6 +568,7 @@ class StoreConformance(StoreContents):
             )
 
     def test_a_commit_of_unknown_outcome_is_whole(self) -> None:
+        """A commit with an unknown outcome is either fully applied or not at all."""
         for fault in (Fault.UNKNOWN_DONE, Fault.UNKNOWN_LOST):
             store = self.new()
             self.inject(store, fault)
@@ -553,6 +579,7 @@ class StoreConformance(StoreContents):
     def test_after_an_unknown_outcome_nothing_is_served_until_the_store_is_opened_again(
         self,
     ) -> None:
+        """After an UNKNOWN outcome, calls raise StoreUncertain until the store is reopened."""
         store = self.new()
         self.inject(store, Fault.UNKNOWN_LOST)
         if store.commit(BATCH) is Outcome.UNKNOWN:
@@ -563,9 +590,8 @@ class StoreConformance(StoreContents):
             with self.reopen(store) as store:
                 self.put(store, *BATCH)
 
-    # ---- terms
-
     def test_terms_only_rise(self) -> None:
+        """`fence` rejects a lower term, and a term that another handle has claimed."""
         store = self.new()
         check(store.term == 0, f"a new store has term {store.term}")
         store.fence(5)
@@ -615,9 +641,8 @@ class StoreConformance(StoreContents):
                 store.fence(2)
                 self.put(store, ("others", 1, Small(2)))
 
-    # ---- the handle
-
     def test_the_identity_stays(self) -> None:
+        """The store's identity survives a reopen and a crash."""
         store = self.new()
         identity = store.identity
         store = self.reopen(store)
@@ -631,10 +656,12 @@ class StoreConformance(StoreContents):
             )
 
     def test_no_two_stores_have_one_identity(self) -> None:
+        """Two new stores have different store IDs."""
         with self.new() as one, self.new() as two:
             check(one.identity.store_id != two.identity.store_id, "two stores have the same id")
 
     def test_a_closed_store_refuses(self) -> None:
+        """`close` is idempotent, and other calls then raise StoreClosed."""
         store = self.new()
         store.close()
         store.close()

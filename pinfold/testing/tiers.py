@@ -1,16 +1,17 @@
 """The conformance test suite for storage tiers.
 
-    class TestMyTier(TierConformance):      # or FolderTierConformance, with `open_in`, for a
-                                            persistent tier
+    class TestMyTier(TierConformance):
         def open_tier(self):
             return MyTier(self.folder / "data")
 
         def turn_a_bit(self, tier, sample, block):
             ...    # flip one stored bit, bypassing the tier
 
+For a persistent tier, subclass `FolderTierConformance` and implement `open_in` instead.
+
 pytest collects the subclass, or `run_kit` runs it directly. Each test covers one guarantee of
-`backends/tier.py`, and `bad_tiers` has a tier that breaks only that guarantee, which validates the
-suite.
+`backends/tier.py`. To validate the suite, `faulty_tiers.py` has a tier that breaks only that
+guarantee.
 """
 
 from __future__ import annotations
@@ -45,9 +46,7 @@ from pinfold.testing.samples import Sample, make_sample
 def expect(
     error: type[TierError] | tuple[type[TierError], ...], call: Callable[..., Any], *args: Any
 ) -> TierError:
-    """The error that the call must raise; an AssertionError if it returns, or raises anything
-    else.
-    """
+    """Assert that `call(*args)` raises `error`, and return the raised exception."""
     try:
         result = call(*args)
     except error as raised:
@@ -64,19 +63,18 @@ class TierConformance:
     """
 
     slots = 0
-    """Number of slots of the tier that `open_tier` makes (at least 24), or 0 if it names instances
-    by copy id.
+    """The number of slots in the tier that `open_tier` returns (at least 24).
+
+    0 means that the tier has no slots and identifies instances by copy ID.
     """
     checksum = "crc32"
     tier = Tier.SSD
 
     folder: Path
-    """An empty directory for this test."""
-
-    # -- hooks --
+    """An empty temporary folder for the current test."""
 
     def open_tier(self) -> ByteTier:
-        """A fresh, empty tier. Called once per test; blocks have at most 128 bytes."""
+        """Return a new, empty tier. Called once per test; blocks have at most 128 bytes."""
         raise AssertionError(f"{type(self).__name__} must implement `open_tier`")
 
     def turn_a_bit(self, tier: ByteTier, sample: Sample, block: int) -> None:
@@ -84,12 +82,11 @@ class TierConformance:
         raise AssertionError(f"{type(self).__name__} must implement `turn_a_bit`")
 
     def open_small_tier(self) -> ByteTier | None:
-        """Return a tier with capacity for one sample but not two, or None if the node manages
-        capacity (slabs).
+        """Return a tier with capacity for one sample but not two.
+
+        Return None if the node manages the tier's capacity, as for slabs.
         """
         return None
-
-    # -- set-up --
 
     def setup_method(self) -> None:
         self._temporary = tempfile.TemporaryDirectory(prefix="pinfold-kit-")
@@ -103,15 +100,19 @@ class TierConformance:
         self._temporary.cleanup()
 
     def fresh(self) -> ByteTier:
-        """`open_tier`, closed at the end of the test."""
+        """Open a tier with `open_tier`, and close it at the end of the test."""
         return self.keep(self.open_tier())
 
     def keep(self, tier: ByteTier) -> ByteTier:
+        """Register `tier` to be closed at the end of the test, and return it."""
         self._opened.append(tier)
         return tier
 
     def sample(self, number: int, sizes: tuple[int, ...] = (), slots: Runs | None = None) -> Sample:
-        """A sample with slots of its own (or those given), where the tier has slots."""
+        """Build test copy `number`.
+
+        If the tier has slots, the copy gets `slots`, or unused slots if that is None.
+        """
         made = make_sample(number, sizes, checksum=self.checksum, tier=self.tier)
         if not self.slots:
             return made
@@ -122,6 +123,7 @@ class TierConformance:
 
     @staticmethod
     def write(tier: ByteTier, sample: Sample, blocks: tuple[int, ...] | None = None) -> None:
+        """Write `blocks` of the sample (all if None) without sealing it."""
         blocks = sample.blocks if blocks is None else blocks
         sums = tuple(sample.checksums[block] for block in blocks)
         data = tuple(sample.data[block] for block in blocks)
@@ -129,7 +131,7 @@ class TierConformance:
 
     @classmethod
     def put(cls, tier: ByteTier, sample: Sample) -> None:
-        """Write all and seal."""
+        """Write all blocks of the sample and seal it."""
         cls.write(tier, sample)
         assert tier.verify(sample.instance, sample.spec, sample.manifest) == sample.manifest
 
@@ -146,9 +148,8 @@ class TierConformance:
         assert sample.copy not in [found.copy for found in tier.scan().found]
         assert sample.copy not in tier.copies()
 
-    # -- reading and writing --
-
     def test_what_was_written_is_what_is_loaded(self) -> None:
+        """`load` returns the written blocks and their checksums, in the requested order."""
         tier, one = self.fresh(), self.sample(1)
         self.write(tier, one, (2,))
         self.write(tier, one, (3, 0, 1))
@@ -167,6 +168,7 @@ class TierConformance:
         self.assert_readable(tier, one)
 
     def test_copies_never_see_each_others_bytes(self) -> None:
+        """Interleaved writes to copies with equal block sizes do not mix their data."""
         tier = self.fresh()
         samples = [self.sample(number, (100, 50)) for number in range(1, 5)]
         for sample in samples:
@@ -179,6 +181,7 @@ class TierConformance:
             self.assert_readable(tier, sample)
 
     def test_given_buffers_are_not_kept(self) -> None:
+        """Modifying a buffer after `write` does not change the stored data."""
         tier, one = self.fresh(), self.sample(1)
         lent = tuple(bytearray(block) for block in one.data)
         tier.write(one.instance, one.spec, one.blocks, one.checksums, lent)
@@ -188,6 +191,7 @@ class TierConformance:
         self.assert_readable(tier, one)
 
     def test_returned_buffers_belong_to_the_caller(self) -> None:
+        """Loaded buffers stay intact after the instance is released and its slots are reused."""
         tier, one = self.fresh(), self.sample(1)
         self.put(tier, one)
         _, data = tier.load(one.instance, one.spec, one.blocks)
@@ -206,7 +210,8 @@ class TierConformance:
                     self.put(tier, sample)
                     self.assert_readable(tier, sample)
                     tier.release(sample.instance)
-            except Exception as error:  # noqa: BLE001  told by the thread that asserts
+            # The main thread asserts that no thread failed.
+            except Exception as error:  # noqa: BLE001
                 failures.append(error)
 
         threads = [Thread(target=work, args=(sample,)) for sample in samples]
@@ -215,8 +220,6 @@ class TierConformance:
         for thread in threads:
             thread.join()
         assert failures == []
-
-    # -- sealing --
 
     def test_an_unsealed_copy_cannot_be_read(self) -> None:
         tier, one = self.fresh(), self.sample(1)
@@ -233,12 +236,14 @@ class TierConformance:
         tier.verify(one.instance, one.spec, one.manifest)
 
     def test_bytes_of_another_manifest_are_not_sealed(self) -> None:
+        """`verify` raises TierCorrupt for the wrong manifest, and does not seal the instance."""
         tier, one, other = self.fresh(), self.sample(1), self.sample(2)
         self.write(tier, one)
         expect(TierCorrupt, tier.verify, one.instance, one.spec, other.manifest)
-        self.put(tier, one)  # it has stayed unsealed, so it takes bytes
+        self.put(tier, one)  # still unsealed, so it accepts writes
 
     def test_verification_reads_what_is_there(self) -> None:
+        """`verify` rereads the stored data, and detects a flipped bit before and after sealing."""
         tier, one, two = self.fresh(), self.sample(1), self.sample(2)
         self.write(tier, one)
         self.turn_a_bit(tier, one, 2)
@@ -248,6 +253,7 @@ class TierConformance:
         expect(TierCorrupt, tier.verify, two.instance, two.spec, two.manifest)
 
     def test_a_turned_bit_is_never_returned(self) -> None:
+        """`load` raises TierCorrupt instead of returning a block with a flipped bit."""
         tier, one = self.fresh(), self.sample(1)
         self.put(tier, one)
         self.turn_a_bit(tier, one, 2)
@@ -287,8 +293,6 @@ class TierConformance:
         expect(TierRefused, tier.load, instance, evolve(spec, sizes=(1, 2, 3, 4)), (0,))
         self.assert_readable(tier, one)
 
-    # -- letting go --
-
     def test_a_released_copy_is_gone(self) -> None:
         tier, one, two = self.fresh(), self.sample(1), self.sample(2)
         self.put(tier, one)
@@ -303,6 +307,7 @@ class TierConformance:
         self.assert_gone(tier, two)
 
     def test_release_of_what_is_not_there_succeeds(self) -> None:
+        """`release` is idempotent, and accepts an instance that does not exist."""
         tier, one = self.fresh(), self.sample(1)
         tier.release(one.instance)
         self.put(tier, one)
@@ -325,14 +330,13 @@ class TierConformance:
         tier.release(one.instance)
         again = self.sample(1)
         self.put(tier, again)
-        # Without slots the two instances have one name, and the node sees to the order.
+        # Without slots the two instances are indistinguishable, and the node orders the calls.
         if self.slots:
             tier.release(one.instance)
         self.assert_readable(tier, again)
 
-    # -- telling --
-
     def test_scan_tells_every_sealed_copy_and_nothing_else(self) -> None:
+        """`scan` reports exactly the sealed copies, in order of copy ID."""
         tier, samples = self.fresh(), [self.sample(number) for number in (3, 1, 2, 4)]
         for sample in samples[:3]:
             self.put(tier, sample)
@@ -347,6 +351,7 @@ class TierConformance:
         assert (report.damaged, report.refused, report.foreign) == ((), (), ())
 
     def test_copies_names_all_that_takes_room(self) -> None:
+        """`copies` lists every copy that occupies space, including unsealed ones."""
         tier, samples = self.fresh(), [self.sample(number) for number in (3, 1, 2)]
         assert tier.copies() == ()
         self.put(tier, samples[0])
@@ -356,6 +361,7 @@ class TierConformance:
         assert tier.copies((samples[0].copy, make_sample(9).copy)) == tier.copies()
 
     def test_a_full_tier_says_so_and_has_room_again_after_release(self) -> None:
+        """A write to a full tier raises TierFull, and `release` frees the space."""
         tier = self.open_small_tier()
         if tier is None:
             raise SkipTest("`open_small_tier` returned no tier, so capacity limits are not tested")
@@ -370,6 +376,7 @@ class TierConformance:
         self.assert_readable(tier, three)
 
     def test_a_closed_tier_refuses_and_closes_twice(self) -> None:
+        """`close` is idempotent, and other calls then raise TierRefused."""
         tier, one = self.fresh(), self.sample(1)
         self.put(tier, one)
         tier.close()
@@ -383,7 +390,7 @@ class TierConformance:
 
 
 def kit_tests(kit: type[TierConformance]) -> list[str]:
-    """The names of a kit's tests, in the order in which they are written."""
+    """Return the names of a suite's tests, in definition order."""
     names: dict[str, None] = {}
     for base in reversed(kit.__mro__):
         names.update(dict.fromkeys(name for name in vars(base) if name.startswith("test_")))
@@ -403,7 +410,8 @@ def run_kit(kit: type[TierConformance]) -> dict[str, Exception]:
             getattr(case, name)()
         except SkipTest:
             continue
-        except Exception as error:  # noqa: BLE001  whatever it is, it is the answer
+        # Any exception from the tier under test is a test failure.
+        except Exception as error:  # noqa: BLE001
             failed[name] = error
         finally:
             case.teardown_method()
@@ -444,9 +452,9 @@ class FolderTierConformance(TierConformance):
         )
 
     def outages(self) -> Iterator[str]:
-        """Make the tier's storage disappear, yield once per kind of absence, then restore it.
+        """Make the tier's storage disappear, yield once per kind of outage, then restore it.
 
-        Override if it is not a folder.
+        Override this if the storage is not a local folder.
         """
         (self.folder / "tier").rename(self.folder / "away")
         yield "no folder"
@@ -467,6 +475,7 @@ class FolderTierConformance(TierConformance):
             self.assert_readable(tier, sample)
 
     def test_no_other_user_may_read_the_bytes(self) -> None:
+        """The folder and its files are accessible only to their owner."""
         tier, one, two = self.fresh(), self.sample(1), self.sample(2)
         self.put(tier, one)
         self.write(tier, two)
@@ -477,6 +486,7 @@ class FolderTierConformance(TierConformance):
         assert (self.folder / "tier").stat().st_mode & 0o077 == 0
 
     def test_a_folder_that_is_away_is_not_an_empty_one(self) -> None:
+        """While the folder is missing or unmounted, calls fail instead of reporting it as empty."""
         tier, one, two = self.fresh(), self.sample(1), self.sample(2)
         tier.claim("c1 pool", marked=False, used=False)
         self.put(tier, one)
@@ -491,6 +501,7 @@ class FolderTierConformance(TierConformance):
         self.assert_readable(tier, one)
 
     def test_a_folder_of_somebody_else_is_refused_and_left_alone(self) -> None:
+        """A folder with another owner's marker is refused and left unchanged."""
         tier = self.fresh()
         tier.claim("c1 pool", marked=False, used=False)
         tier.close()
@@ -501,6 +512,7 @@ class FolderTierConformance(TierConformance):
         assert tier.copies() == ()
 
     def test_only_a_folder_that_is_new_or_from_before_marks_is_marked(self) -> None:
+        """`claim` writes an ownership marker only if the folder is new or predates markers."""
         tier, one = self.fresh(), self.sample(1)
         expect(TierIo, lambda: tier.claim("c1 pool", marked=True, used=True))
         tier.close()
@@ -526,6 +538,7 @@ class FolderTierConformance(TierConformance):
         assert tier.copies() == ()
 
     def test_a_directory_of_ones_own_is_not_shared(self) -> None:
+        """An `exclusive` tier refuses a second open of its folder. Other tiers share the data."""
         tier = self.fresh()
         if self.exclusive:
             expect(TierRefused, self.open_in, self.folder / "tier")
@@ -539,8 +552,9 @@ class FolderTierConformance(TierConformance):
 
 
 class FileTierConformance(FolderTierConformance):
-    """The conformance suite for subclasses of `FileTier`, which store one file per copy through
-    `Files`.
+    """The conformance suite for subclasses of `FileTier`, which store one file per copy.
+
+    Such a tier accesses its folder through `Files`.
     """
 
     def open_in(self, directory: Path, files: RecordingFiles | None = None) -> FolderTier:
@@ -551,6 +565,7 @@ class FileTierConformance(FolderTierConformance):
         raise AssertionError(f"{type(self).__name__} must implement `open_in`")
 
     def test_a_power_loss_at_any_point_leaves_whole_copies_or_none(self) -> None:
+        """After a power loss at any point, no copy is corrupt and no sealed copy is lost."""
         files = RecordingFiles(self.folder / "tier")
         tier = self.keep(self.open_in(self.folder / "tier", files))
         samples = {sample.copy: sample for sample in (self.sample(1), self.sample(2))}
@@ -575,6 +590,7 @@ class FileTierConformance(FolderTierConformance):
                 after.close()
 
     def test_scan_reports_damage_by_name_and_leaves_strangers_alone(self) -> None:
+        """`scan` reports corrupt copies by ID, and lists foreign files without deleting them."""
         directory = self.folder / "tier"
         tier = self.fresh()
         samples = [self.sample(number) for number in (1, 2, 3)]
@@ -584,18 +600,19 @@ class FileTierConformance(FolderTierConformance):
         for path in directory.iterdir():
             if path.name.startswith(f"{samples[1].copy}."):
                 path.write_bytes(path.read_bytes()[:-1])
-        (directory / "README").write_text("a stranger")
+        (directory / "README").write_text("a foreign file")
         report = tier.scan()
         assert [found.copy.revision for found in report.found] == [3]
         assert [damage.copy.revision for damage in report.damaged] == [1, 2]
         assert all(damage.sentence for damage in report.damaged)
         assert report.foreign == ("README",)
-        assert (directory / "README").read_text() == "a stranger"
+        assert (directory / "README").read_text() == "a foreign file"
         for damage in report.damaged:
             tier.release(Instance(damage.copy, self.tier))
         assert [copy.revision for copy in tier.copies()] == [3]
 
     def test_a_scan_does_not_take_what_cannot_be_read_for_damaged(self) -> None:
+        """`scan` reports a copy with a read error as `unread`, not as `damaged`."""
         files = FailingFiles(self.folder / "tier")
         tier, one = self.open_in(self.folder / "tier", files), self.sample(1)
         self.keep(tier)
@@ -612,6 +629,7 @@ class FileTierConformance(FolderTierConformance):
         assert tier.scan().found == (tier.find(one.copy),)
 
     def test_a_folder_in_the_place_of_a_copy_is_left_alone(self) -> None:
+        """A subfolder with the name of a copy's file is neither deleted nor reported as corrupt."""
         one, two = self.sample(1), self.sample(2)
         for name in (f"{one.copy}.blocks", f"{two.copy}.part"):
             (self.folder / "tier" / name).mkdir(parents=True)
