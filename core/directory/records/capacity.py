@@ -1,8 +1,8 @@
-"""Room: where a new copy goes, and what has to go when there is none (rule 11).
+"""Capacity accounting: free space, watermarks and quota checks (see Capacity in protocol.md).
 
-Space counts from the commit that reserves a copy until the copy leaves its record's list, whatever
-its role (CAP-1). A `Create` or a move without room is refused and leaves `pressure`, a note that is
-no fact; the next Tick evicts.
+A copy occupies space, in any role, from the commit that reserves it until it leaves the record
+(CAP-1). A `Create` or move that does not fit is refused and noted in `pressure`, which is soft
+state. The next `Tick` then evicts.
 """
 
 from __future__ import annotations
@@ -19,12 +19,13 @@ from pinfold.core.ids import SLOT_BYTES, NodeName, Tier
 from pinfold.core.reports import Part, TierFill
 
 IN_VAIN: Final = "room_in_vain"
-"""Counts how often somebody wanted room and nothing could go. Where something can, his next try
-finds some.
+"""Name of the counter of requests for space for which nothing could be evicted.
+
+A request is not counted if eviction frees space for its retry.
 """
 
 COUNT_MAX: Final = 2**40
-"""Slots of a node: what is more is no count."""
+"""The largest slot count that a node may report. Larger values are invalid."""
 
 
 def is_count(*numbers: int) -> bool:
@@ -32,7 +33,7 @@ def is_count(*numbers: int) -> bool:
 
 
 def are_fills(tiers: tuple[TierFill, ...]) -> bool:
-    """Whether a node's numbers of slots can be such."""
+    """Return whether all slot counts that a node reported for its tiers are in range."""
     return all(
         is_count(fill.capacity, fill.used, fill.quarantined, fill.short, fill.overhead)
         for fill in tiers
@@ -40,8 +41,9 @@ def are_fills(tiers: tuple[TierFill, ...]) -> bool:
 
 
 def withheld(state: DirectoryState, node: NodeName) -> int:
-    """Slots that the node reports as quarantined, or as more than its media hold: they count until
-    it says otherwise.
+    """Return the slots that a node reports as quarantined, missing from its devices, or overhead.
+
+    They reduce the node's capacity until it reports otherwise.
     """
     link = state.links.get(node)
     slots = 0
@@ -51,7 +53,7 @@ def withheld(state: DirectoryState, node: NodeName) -> int:
 
 
 def capacity_of(turn: Turn, place: NodeName) -> int:
-    """Slots of a node or store; 0 for an unknown one."""
+    """Return the capacity of a node or store in slots, or 0 for an unknown name."""
     node = turn.state.nodes.get(place)
     if node is not None:
         return node.capacity
@@ -66,8 +68,10 @@ def is_store(turn: Turn, place: NodeName) -> bool:
 
 
 def usable(turn: Turn, node: NodeName) -> bool:
-    """May new copies be placed there: registered, its lease holds, not draining, and its first full
-    inventory is in.
+    """Return whether new copies may be placed on a node.
+
+    The node must be registered, alive, not draining and not avoided for its symptoms, and must have
+    sent its first full inventory.
     """
     record = turn.state.nodes.get(node)
     if record is None or not record.alive or record.draining:
@@ -81,13 +85,14 @@ def usable(turn: Turn, node: NodeName) -> bool:
 
 
 def takes(node: Node, slots: int) -> bool:
-    """Would the node ever take a group of this size: has it room when empty, in one tier?"""
+    """Return whether a group of this size would fit in one tier of the node when it is empty."""
     return slots <= node.capacity and (node.group_slots == 0 or slots <= node.group_slots)
 
 
 def too_large(turn: Turn, slots: int, place: NodeName) -> Refusal | None:
-    """Refuse a group that `place` ("": every registered node) would not take even when empty:
-    waiting for room is in vain.
+    """Refuse a group that would not fit even on an empty node, because waiting would be futile.
+
+    With a `location` of "", the group is refused only if it fits on no registered node.
     """
     nodes = [node for node in turn.state.nodes.values() if place in ("", node.name)]
     if not nodes or any(takes(node, slots) for node in nodes):
@@ -104,10 +109,10 @@ def too_large(turn: Turn, slots: int, place: NodeName) -> Refusal | None:
 
 
 def limit_of(turn: Turn, place: NodeName, slots: int = 0) -> int:
-    """Slots that a node or store can really hold.
+    """Return the slots that a node or store can actually hold.
 
-    A limit on the number of copies is converted at their mean size, or at `slots` if that is
-    larger.
+    A limit on the number of copies is converted to slots at their mean size, or at `slots` if that
+    is larger.
     """
     state = turn.state
     limit = max(0, capacity_of(turn, place) - withheld(state, place))
@@ -124,16 +129,17 @@ def has_room(turn: Turn, place: NodeName, slots: int) -> bool:
 
 
 def shortage(turn: Turn, node: NodeName, slots: int) -> int:
-    """Slots that must still be evicted for `slots` more to fit, after the deferred commands."""
+    """Return the slots to evict so that `slots` more fit, after the claims of deferred commands."""
     state = turn.state
     taken = state.used.get(node, 0) + state.claimed.get(node, 0) - state.freeing.get(node, 0)
     return taken + slots - limit_of(turn, node, slots)
 
 
 def leaving_soon(state: DirectoryState, place: NodeName) -> int:
-    """Slots that become free without further eviction.
+    """Return the slots that will become free without further eviction.
 
-    While a node's store fails, its migrations may never finish.
+    While a node's shared store is failing, only FREEING copies count, because its migrations may
+    never finish.
     """
     link = state.links.get(place)
     is_stalled = (
@@ -143,20 +149,21 @@ def leaving_soon(state: DirectoryState, place: NodeName) -> int:
 
 
 def above_watermark(turn: Turn, node: NodeName, slots: int) -> int:
-    """Slots by which `slots` more would exceed the high watermark, once all leaving copies are
-    gone.
-    """
+    """Return how far `slots` more would exceed the high watermark, after pending frees complete."""
     state = turn.state
     taken = state.used.get(node, 0) + state.claimed.get(node, 0) - leaving_soon(state, node)
     return taken + slots - watermarks(turn, node)[0] * limit_of(turn, node, slots) // 1000
 
 
 SPILL_WATERMARKS: Final = (900, 850)
-"""A node that spills starts early, because a put evicts rather than wait for a shared store."""
+"""Maximum high and low watermarks of a node that spills to a shared store.
+
+Spilling starts early, because a put evicts rather than wait for the store.
+"""
 
 
 def watermarks(turn: Turn, place: NodeName) -> tuple[int, int]:
-    """High and low, in thousandths."""
+    """Return the high and low watermarks of a node or store, in thousandths of its capacity."""
     config = turn.config
     if overflows(turn, place):
         return min(config.high, SPILL_WATERMARKS[0]), min(config.low, SPILL_WATERMARKS[1])
@@ -164,7 +171,7 @@ def watermarks(turn: Turn, place: NodeName) -> tuple[int, int]:
 
 
 def overflows(turn: Turn, place: NodeName) -> bool:
-    """Is this a node whose victims move to a shared store?"""
+    """Return whether `location` is a node that moves its eviction victims to a shared store."""
     state, config = turn.state, turn.config
     node = state.nodes.get(place) if config.stores else None
     if not config.spill or node is None:
@@ -182,8 +189,9 @@ def stores_with_room(turn: Turn, node: Node, slots: int) -> list[NodeName]:
 
 
 def everywhere(turn: Turn, slots: int, wish: NodeName) -> tuple[NodeName, ...]:
-    """The nodes that could take a group of this size if they had room: `wish` first, then the least
-    full.
+    """Return the nodes that could hold a group of this size after eviction.
+
+    `preferred` comes first, then the others from least to most full.
     """
     state = turn.state
     nodes = [
@@ -200,9 +208,9 @@ def everywhere(turn: Turn, slots: int, wish: NodeName) -> tuple[NodeName, ...]:
 
 
 def wanted(turn: Turn, refusal: Refusal, slots: int, where: tuple[NodeName, ...]) -> Refusal:
-    """Returns `refusal`.
+    """Request eviction if `refusal` is `NoSpace`, and return the refusal.
 
-    After a `NoSpace` the next Tick makes room at the first of `where` that has enough to give.
+    The next `Tick` evicts at the first of `candidates` that can free enough.
     """
     if refusal.reason == "NoSpace" and not where:
         turn.count(IN_VAIN)
@@ -215,7 +223,10 @@ def wanted(turn: Turn, refusal: Refusal, slots: int, where: tuple[NodeName, ...]
 
 
 def is_crowded(turn: Turn) -> bool:
-    """Are there as many records as there may be? Near that, the next Tick lets some groups go."""
+    """Return whether the number of groups has reached `groups_max`.
+
+    Near that limit, also request an eviction at the next `Tick`.
+    """
     state, config = turn.state, turn.config
     count = len(state.groups)
     if count * 1000 >= config.high * config.groups_max:
@@ -225,9 +236,9 @@ def is_crowded(turn: Turn) -> bool:
 
 
 def over_quota(turn: Turn, spec: Spec) -> Refusal | None:
-    """Refuse a copy for which its tenant has no room.
+    """Refuse a copy that would exceed its tenant's quota, or return None.
 
-    The next Tick makes some, if the tenant has any to give.
+    After a refusal, the next `Tick` evicts the tenant's own copies if it can.
     """
     state, tenant = turn.state, spec.key.tenant
     quota = quotas.quota_of(turn.config, tenant, state.tenants)
@@ -235,7 +246,8 @@ def over_quota(turn: Turn, spec: Spec) -> Refusal | None:
         return None
     records = quotas.records_of(state, turn.config, tenant)
     most = f"tenant {tenant!r} has a quota of {quota * SLOT_BYTES} bytes and {records} records"
-    if spec.slots * 1_000 > quota * turn.config.high:  # it would be evicted at once, for itself
+    # The group alone exceeds the high watermark, so it would be evicted at once.
+    if spec.slots * 1_000 > quota * turn.config.high:
         return Refusal(
             "TooLarge",
             f"{most}, which this group of {spec.slots * SLOT_BYTES} would fill alone",
@@ -257,5 +269,8 @@ REMOTE_TIERS = Tier.REMOTE_DRAM
 
 
 def tier_wish(tier: Tier) -> Tier:
-    """Stores are asked for by name; a wish for their tier at a node means its slowest local one."""
+    """Map a requested tier to one that a node has.
+
+    A shared store is requested by name, so a remote tier means the node's slowest local tier.
+    """
     return Tier.SSD if tier >= REMOTE_TIERS else tier

@@ -1,6 +1,7 @@
-"""Interprets the symptoms that nodes report.
+"""Node health, derived from the symptoms that nodes report.
 
-They are preferences: with no healthy alternative, a sick part is still used.
+Symptoms are only preferences: an unhealthy node or store is still used if there is no healthy
+alternative.
 """
 
 from __future__ import annotations
@@ -12,10 +13,11 @@ from pinfold.core.ids import NodeName
 from pinfold.core.reports import Part, Symptom
 
 OF_THE_NODE: Final = (Part.INBOUND, Part.DISK, Part.LATENCY)
-"""Most severe first."""
+"""The parts whose symptoms affect a whole node, most severe first."""
 
 
 def has(state: DirectoryState, node: NodeName, *parts: Part, subject: str = "") -> bool:
+    """Return whether a node reports a symptom in any of `parts` about `subject`."""
     link = state.links.get(node)
     return (
         link is not None
@@ -25,7 +27,7 @@ def has(state: DirectoryState, node: NodeName, *parts: Part, subject: str = "") 
 
 
 def is_avoided(state: DirectoryState, node: NodeName) -> bool:
-    """Whether new copies should go elsewhere.
+    """Return whether new copies should be placed on other nodes than this one.
 
     Unless the node is unreachable, half of the nodes must be healthier: under a general overload,
     avoiding the busy ones would only overload the rest.
@@ -45,7 +47,7 @@ def store_fails(state: DirectoryState, node: NodeName, store: NodeName) -> bool:
 
 
 def cut_off_from(state: DirectoryState, source: NodeName) -> tuple[NodeName, ...]:
-    """The nodes that cannot fetch from a node or store."""
+    """Return the nodes that cannot fetch from the node or store `source`."""
     subject = state.nodes[source].address if source in state.nodes else source
     return tuple(
         [name for name in state.links if has(state, name, Part.PEER, Part.STORE, subject=subject)]
@@ -53,8 +55,9 @@ def cut_off_from(state: DirectoryState, source: NodeName) -> tuple[NodeName, ...
 
 
 def of_node(state: DirectoryState, node: NodeName) -> tuple[Symptom, ...]:
-    """A node's symptoms for `status`. Peers are named, and left out once their lease has
-    expired.
+    """Return a node's symptoms for `status`.
+
+    Peers are shown by name, and are omitted once their lease has expired.
     """
     found: list[Symptom] = []
     for one in state.links[node].symptoms if node in state.links else ():

@@ -1,7 +1,7 @@
-"""Holds: taken and released by numbered commands, each ends exactly once (HOLD-1, HOLD-2).
+"""Holds (pins and refs), which commands take and release. Each ends exactly once (HOLD-1, HOLD-2).
 
-What a `PinPrefix` takes is one record, a *run*. Its parts have names of their own, and can end one
-by one. A part that is lost gets a record of its own.
+All pins of one `PinPrefix` share one record, called a *run*. Each part of a run has its own hold ID
+and can end separately. A lost part gets its own record.
 """
 
 from __future__ import annotations
@@ -24,11 +24,9 @@ ANY: Final = SessionId(0)
 NO_GROUP: Final = GroupId(b"")
 REF: Final = HoldKind.REF
 
-# ---- the counts
-
 
 def places_of(hold: Hold) -> Sequence[CopyId | GroupId]:
-    """What a hold is on: a copy, the copies of a run that have not ended, or the group of a REF."""
+    """Return what a hold protects: its copy, the live copies of its run, or the group of a ref."""
     if hold.run:
         return (
             hold.run if NO_COPY not in hold.run else [copy for copy in hold.run if copy != NO_COPY]
@@ -41,7 +39,7 @@ def _counts(state: DirectoryState, hold: Hold) -> dict[Any, int]:
 
 
 def count_in(state: DirectoryState, hold: Hold, places: Sequence[CopyId | GroupId]) -> None:
-    """Enter a live hold into the counts."""
+    """Add a live hold to the counts of the copies or the group that it protects."""
     counts, holders, holder = _counts(state, hold), state.holders, hold.id
     for place in places:
         there = holders.get(place)
@@ -54,9 +52,9 @@ def count_in(state: DirectoryState, hold: Hold, places: Sequence[CopyId | GroupI
 
 
 def uncount(turn: Turn, hold: Hold, places: Sequence[CopyId | GroupId]) -> None:
-    """Take a hold that ends out of the counts.
+    """Remove an ending hold from the counts of the copies or the group that it protects.
 
-    An evict, a retiring copy or a lack of room may have waited for the last one.
+    The end of the last hold may unblock a deferred eviction, a retiring copy or eviction for space.
     """
     state = turn.state
     counts, holders, holder, unsettled = (
@@ -85,17 +83,15 @@ def uncount(turn: Turn, hold: Hold, places: Sequence[CopyId | GroupId]) -> None:
             turn.wake(turn.now)
 
 
-# ---- parts of a run
-
-
 def run_of(turn: Turn, part: HoldId) -> Hold | None:
-    """The run that has, or had, this part."""
+    """Return the run that contains or contained this part, or None."""
     holds, (session, sequence, ordinal) = turn.state.holds, part
-    run = holds.get(HoldId(session, sequence, ~ordinal))  # as a rule the first part is named
+    run = holds.get(HoldId(session, sequence, ~ordinal))  # callers usually name the first part
     if run is not None:
         return run
     earliest = max(0, ordinal - turn.config.locate_groups_max)
-    for first in chain((0,), range(ordinal - 1, earliest, -1)):  # or the command was no batch
+    # Outside a batch, a run starts at ordinal 0, so try that first.
+    for first in chain((0,), range(ordinal - 1, earliest, -1)):
         run = holds.get(HoldId(session, sequence, ~first))
         if run is not None and 0 <= ordinal - first < len(run.run):
             return run
@@ -103,7 +99,7 @@ def run_of(turn: Turn, part: HoldId) -> Hold | None:
 
 
 def parts_of(state: DirectoryState, run: Hold) -> Iterator[Hold]:
-    """The live parts of a run, each as the hold that it is; any other hold as it is."""
+    """Yield each live part of a run as a separate hold, or yield an ordinary hold unchanged."""
     if not run.run:
         yield run
     for at, copy in enumerate(run.run):
@@ -113,13 +109,13 @@ def parts_of(state: DirectoryState, run: Hold) -> Iterator[Hold]:
 
 
 def each(state: DirectoryState, owner: Owner | None = None) -> Iterator[Hold]:
-    """All holds by their own names; or those of one owner."""
+    """Yield all holds, or those of one owner, with each run expanded into its parts."""
     for hold in state.holds if owner is None else state.held.get(owner, ()):
         yield from parts_of(state, state.holds[hold])
 
 
 def find(turn: Turn, hold: HoldId) -> Hold | None:
-    """The hold of this name, also if it is a part of a run."""
+    """Return the hold with this ID, which may be a part of a run, or None."""
     found = turn.state.holds.get(hold)
     run = None if found is not None or hold.ordinal < 0 else run_of(turn, hold)
     return (
@@ -130,9 +126,9 @@ def find(turn: Turn, hold: HoldId) -> Hold | None:
 
 
 def shorten(turn: Turn, run: Hold, at: int, count: int) -> int:
-    """End so many parts of a run, from the one at `at` on: one write, however many.
+    """End `count` parts of a run, starting at index `start`, with a single write.
 
-    Returns how many were live.
+    Return the number of those parts that were live.
     """
     state = turn.state
     over = run.run[at : at + count]
@@ -144,7 +140,7 @@ def shorten(turn: Turn, run: Hold, at: int, count: int) -> int:
     ended = [copy for copy in over if copy != NO_COPY]
     uncount(turn, run, ended)
     for copy in ended:
-        if copy in left:  # the same group twice
+        if copy in left:  # the run pins the same copy twice
             put_in(state.holders, copy, run.id, None)
     add(state.holding, run.owner, -live)
     changed = state.holds[run.id] = evolve(run, run=left)
@@ -153,8 +149,9 @@ def shorten(turn: Turn, run: Hold, at: int, count: int) -> int:
 
 
 def lose(turn: Turn, hold_id: HoldId) -> None:
-    """A hold ends as LOST: it no longer counts, and stays as a record until its holder has heard
-    (rule 2).
+    """End a hold as LOST, so that it no longer protects anything.
+
+    Its record stays until the holder acknowledges the loss (see Holds in protocol.md).
     """
     state = turn.state
     hold = state.holds.get(hold_id)
@@ -177,9 +174,10 @@ def lose(turn: Turn, hold_id: HoldId) -> None:
 
 
 def hear(turn: Turn, hold: Hold, session: SessionId) -> None:
-    """A session has heard of this loss, or has ended.
+    """Record that a session has acknowledged a lost hold, or has ended.
 
-    Each of a name may count the hold as its own to give back: the record goes with the last one.
+    Every session of the hold's name may try to release it, so the record is deleted only with the
+    last acknowledgment.
     """
     deaf = tuple([other for other in hold.deaf if other != session])
     if deaf:
@@ -189,13 +187,13 @@ def hear(turn: Turn, hold: Hold, session: SessionId) -> None:
         drop(turn, hold)
 
 
-# ---- taking and releasing
-
-
 def take(
     turn: Turn, hold_id: HoldId, kind: HoldKind, group: GroupId, copy: CopyId, request: str
 ) -> None:
-    """A new live hold. The caller has checked the row's checks and `full`."""
+    """Create and persist a live hold.
+
+    The caller has already checked the transition's preconditions and `check_hold_limit`.
+    """
     session = turn.state.sessions.get(SessionId(hold_id.session))
     hold = Hold(
         hold_id, kind, group, copy, request, False, session.name if session is not None else ""
@@ -205,7 +203,7 @@ def take(
 
 
 def take_run(turn: Turn, first: HoldId, run: tuple[CopyId, ...], request: str) -> None:
-    """A PIN on each copy of a run, in one record."""
+    """Pin each copy of a run, and persist all the pins as one record."""
     session = turn.state.sessions.get(SessionId(first.session))
     name = session.name if session is not None else ""
     hold = Hold(
@@ -223,7 +221,7 @@ def take_run(turn: Turn, first: HoldId, run: tuple[CopyId, ...], request: str) -
 
 
 def enter(state: DirectoryState, hold: Hold) -> None:
-    """Put a hold (new, or loaded) into the table, the counts and the indexes."""
+    """Add a new or loaded hold to the table, the counts and the indexes."""
     owner, places = hold.owner, places_of(hold)
     state.holds[hold.id] = hold
     if hold.lost:
@@ -237,7 +235,7 @@ def enter(state: DirectoryState, hold: Hold) -> None:
 
 
 def owner_of(state: DirectoryState, session: SessionId) -> Owner:
-    """Whose the holds are that this session takes."""
+    """Return the owner of the holds that this session takes: its name, or else its ID."""
     found = state.sessions.get(session)
     return session if found is None else found.owner
 
@@ -247,12 +245,12 @@ def line_of(hold: Hold) -> HoldLine:
 
 
 def room(turn: Turn, session: SessionId) -> int:
-    """How many more holds a session may take."""
+    """Return how many more holds a session may take."""
     return turn.config.session_holds_max - turn.state.holding.get(owner_of(turn.state, session), 0)
 
 
 def full(turn: Turn, session: SessionId) -> Refusal | None:
-    """The named limit on one session's holds."""
+    """Refuse a new hold if the session has reached `session_holds_max`, or return None."""
     return None if room(turn, session) > 0 else too_many(turn, session)
 
 
@@ -265,7 +263,7 @@ def too_many(turn: Turn, session: SessionId) -> Refusal:
 
 
 def drop(turn: Turn, hold: Hold) -> None:
-    """End a hold for good: out of the counts (unless it was lost before), indexes and store."""
+    """Remove a hold from the counts (unless it is lost), the indexes and the metadata store."""
     state = turn.state
     owner, places = hold.owner, places_of(hold)
     del state.holds[hold.id]
@@ -283,10 +281,10 @@ def drop(turn: Turn, hold: Hold) -> None:
 def release(
     turn: Turn, session: SessionId, hold_id: HoldId, kind: HoldKind, parts: int = 1
 ) -> Released | Refusal:
-    """Unpin or Unref.
+    """Apply an `Unpin` or `Unref`.
 
-    Never clamped: an ended hold is `AlreadyDone`, one that never was `UnknownHold`, a lost one says
-    so.
+    An invalid release is never ignored. An ended hold is refused with `AlreadyDone`, one that never
+    existed with `UnknownHold`, and a lost one with `HoldLost`.
     """
     state = turn.state
     hold = state.holds.get(hold_id) if hold_id.ordinal >= 0 else None
@@ -319,8 +317,9 @@ def release(
 def _release_parts(
     turn: Turn, session: SessionId, owner: Owner, run: Hold | None, first: HoldId, parts: int
 ) -> Released | Refusal:
-    """End the live ones of these parts, and forget the lost ones: who gives a run back need not
-    know which are which.
+    """Release the live parts in a range of a run, and acknowledge the lost ones.
+
+    The client does not need to know which parts were lost.
     """
     state = turn.state
     if (
@@ -352,9 +351,10 @@ def _release_parts(
 
 
 def _missing(turn: Turn, session: SessionId, hold_id: HoldId) -> Refusal:
-    """A hold that is not there.
+    """Return the refusal for releasing a hold that has no record.
 
-    As long as the session is there that took it, its number tells whether it ever was.
+    While the session that took the hold exists, the sequence number shows whether the hold ever
+    existed.
     """
     state, taker = turn.state, SessionId(hold_id.session)
     if shard_of_session(taker) != state.meta.shard:
@@ -371,9 +371,7 @@ def _missing(turn: Turn, session: SessionId, hold_id: HoldId) -> Refusal:
 
 
 def release_request(turn: Turn, session: SessionId, request: str) -> RequestReleased:
-    """End every hold that this session took for `request`, whether it was used for a read or
-    not.
-    """
+    """Release every hold that this session took for `request`, whether or not it was read."""
     state = turn.state
     holds = [
         state.holds[hold] for hold in state.requested.get((owner_of(state, session), request), ())
@@ -386,9 +384,9 @@ def release_request(turn: Turn, session: SessionId, request: str) -> RequestRele
 
 
 def release_taken(turn: Turn, owner: Owner, taker: SessionId = ANY) -> int:
-    """End the holds of a name that has other sessions; all, or those that `taker` took.
+    """Release the holds of a name that has other sessions: all, or only those that `taker` took.
 
-    Returns how many were live.
+    Return the number of holds that were live.
     """
     state = turn.state
     live = 0
@@ -400,8 +398,9 @@ def release_taken(turn: Turn, owner: Owner, taker: SessionId = ANY) -> int:
 
 
 def release_all(turn: Turn, owner: Owner) -> int:
-    """End the holds of whoever has no session any more (HOLD-2): a bite now, and one at each Tick.
-    Returns how many were live.
+    """Start releasing the holds of an owner whose last session has ended (HOLD-2).
+
+    One batch is released now and one at each `Tick`. Return the number of holds that were live.
     """
     state = turn.state
     live = state.holding.get(owner, 0) - len(state.lost.get(owner, ()))
@@ -411,7 +410,7 @@ def release_all(turn: Turn, owner: Owner) -> int:
 
 
 def release_some(turn: Turn, owner: Owner, most: int | None = None) -> None:
-    """End so many holds (None: all) of an owner in `released`."""
+    """Release up to `limit` holds of an owner that has no session. None releases all."""
     state = turn.state
     left = state.holding.get(owner, 0) if most is None else most
     for hold in [state.holds[hold] for hold in islice(state.held.get(owner, ()), left)]:
@@ -425,7 +424,7 @@ def release_some(turn: Turn, owner: Owner, most: int | None = None) -> None:
 
 
 def still_released(state: DirectoryState) -> dict[Owner, None]:
-    """At a start: whose holds were left when the last term ended."""
+    """Return the owners that have holds but no session, to resume their release after a restart."""
     return {
         owner: None
         for owner in state.held
@@ -434,9 +433,9 @@ def still_released(state: DirectoryState) -> dict[Owner, None]:
 
 
 def heard_of_losses(turn: Turn, session: SessionId) -> tuple[HoldId, ...]:
-    """Tell the holder which holds were lost.
+    """Return the lost holds to report to a session.
 
-    Their records stay until it releases them or its session ends.
+    Their records stay until the session releases them or ends.
     """
     state = turn.state
     lost = (state.holds[hold] for hold in state.lost.get(owner_of(state, session), ()))

@@ -1,8 +1,8 @@
-"""The tables that follow from records, so that nobody has to look at all of them.
+"""Indexes derived from the records, so that no step has to scan all records.
 
-What is left to do about a group stands in `DirectoryState.unsettled`, and from there in the tables
-by which housekeeping finds it. `note` is called after each change of a record, and after each end
-of a hold. A group at rest costs nothing there.
+`DirectoryState.unsettled` holds each group's pending work, and further tables let background work
+find it. `schedule_pending_work` runs after each change of a record and after each end of a hold. A
+settled group has no entry in these tables.
 """
 
 from __future__ import annotations
@@ -38,18 +38,16 @@ from pinfold.core.ids import (
 )
 from pinfold.core.reports import Condition, InventoryEntry
 
-# ---- small words
-
 
 def add(counts: dict[Any, int], key: Any, more: int) -> None:
-    """Count `key`; what is 0 has no entry."""
+    """Add `delta` to the count of `key`, and remove the entry if the count becomes 0."""
     counts[key] = counts.get(key, 0) + more
     if not counts[key]:
         del counts[key]
 
 
 def put_in(table: dict[Any, dict[Any, Any]], key: Any, item: Any, value: Any) -> None:
-    """`table[key][item] = value`, and `key` in with its first item."""
+    """Set `table[key][item] = value`, creating the inner dict if necessary."""
     inner = table.get(key)
     if inner is None:
         table[key] = {item: value}
@@ -58,7 +56,7 @@ def put_in(table: dict[Any, dict[Any, Any]], key: Any, item: Any, value: Any) ->
 
 
 def drop_from(table: dict[Any, dict[Any, Any]], key: Any, item: Any) -> None:
-    """Take `item` out of `table[key]`, and the key out with its last item."""
+    """Remove `item` from `table[key]`, and remove the inner dict once it is empty."""
     inner = table.get(key)
     if inner is not None:
         inner.pop(item, None)
@@ -66,23 +64,18 @@ def drop_from(table: dict[Any, dict[Any, Any]], key: Any, item: Any) -> None:
             del table[key]
 
 
-# ---- where to find a group
-
-
 def index(state: DirectoryState, g: Group) -> None:
-    """Enter a new record, or a re-created one with other request or blocks, into the look-up
-    tables.
-    """
+    """Index a new or recreated group by its request ID and block IDs."""
     if g.spec.request:
         state.by_request.setdefault(g.spec.request, {})[g.id] = None
     for block in g.spec.block_ids:
         known = state.by_block.get(block)
-        # As after a restart.
+        # Sorted, so that the order is the same after a restart.
         state.by_block[block] = (g.id,) if known is None else tuple(sorted((*known, g.id)))
 
 
 def unindex(state: DirectoryState, g: Group) -> None:
-    """Take a record out of the look-up tables again."""
+    """Remove a group from the indexes by request ID and block ID."""
     drop_from(state.by_request, g.spec.request, g.id)
     for block in g.spec.block_ids:
         kept = tuple([group for group in state.by_block[block] if group != g.id])
@@ -93,7 +86,7 @@ def unindex(state: DirectoryState, g: Group) -> None:
 
 
 def count_group(state: DirectoryState, g: Group, copies: tuple[Copy, ...], more: int) -> None:
-    """Add a record to the counts that the eviction order depends on (1), or remove it (-1)."""
+    """Add a group to the counts that the eviction order depends on (1), or remove it (-1)."""
     if g.state is EVICTING or g.state is EVICTED:
         return
     parent = g.spec.parent
@@ -107,8 +100,9 @@ def count_group(state: DirectoryState, g: Group, copies: tuple[Copy, ...], more:
 
 
 def is_offloaded(g: Group, copies: tuple[Copy, ...]) -> bool:
-    """Is a group in a store, moving to one, or on an unreachable node? Then it does not keep its
-    parent on a node.
+    """Return whether a group is in a shared store, moving to one, or on an unreachable node.
+
+    An offloaded group does not keep its parent on a node.
     """
     for copy in copies:
         if (copy.store or copy.absent) and (copy.role is AUTHORITATIVE or copy.id == g.target):
@@ -116,10 +110,8 @@ def is_offloaded(g: Group, copies: tuple[Copy, ...]) -> bool:
     return False
 
 
-# ---- ids in order
-
 PART: Final = 512
-"""So many ids are in one list at first; it is cut when it has twice as many."""
+"""The initial length of a sorted sublist. A sublist is split when it exceeds twice this length."""
 _first: Final = itemgetter(0)
 
 
@@ -127,14 +119,14 @@ Id = TypeVar("Id", CopyId, GroupId, Rank)
 
 
 def in_parts(ids: list[Id]) -> list[list[Id]]:
-    """Ids that are in order, in short lists."""
+    """Split a sorted list of IDs into short sublists, which keep insertions cheap."""
     return [ids[at : at + PART] for at in range(0, len(ids), PART)]
 
 
 def sorted_copies(ids: Iterable[CopyId]) -> list[CopyId]:
-    """In order.
+    """Return the copy IDs of one shard in order.
 
-    They are all of one shard, and numbers are compared in half the time that tuples take.
+    Sorting twice by an integer is faster, because integers compare in half the time of tuples.
     """
     return sorted(sorted(ids, key=itemgetter(2)), key=itemgetter(1))
 
@@ -161,7 +153,7 @@ def leave_order(parts: list[list[Id]], one: Id) -> None:
 
 
 def ids_after(parts: list[list[Id]], one: Id) -> Iterator[Id]:
-    """The ids above `one`, in order."""
+    """Return an iterator over the IDs greater than `item`, in order."""
     at = max(0, bisect_right(parts, one, key=_first) - 1)
     first = parts[at] if parts else []
     return chain(
@@ -170,14 +162,13 @@ def ids_after(parts: list[list[Id]], one: Id) -> Iterator[Id]:
     )
 
 
-# ---- what is left to do
-
 NOBODY: Final = SessionId(0)
 
 
 def note(turn: Turn, group: GroupId) -> None:
-    """Its record has changed, or a hold on it has ended: enter what is left to do about it, and ask
-    for a Tick in time.
+    """Update a group's pending work, and request a `Tick` in time for that work.
+
+    Call this after the group's record has changed or a hold on it has ended.
     """
     left = settle(turn.state, group)
     if left is not None:
@@ -188,8 +179,9 @@ def note(turn: Turn, group: GroupId) -> None:
 
 
 def settle(state: DirectoryState, group: GroupId) -> Unsettled | None:
-    """Enter what is left to do about a group, in place of what was. The route to it counts no
-    more.
+    """Recompute and index a group's pending work, and invalidate its cached route.
+
+    Return None if the group is settled or has no record.
     """
     was = state.unsettled.pop(group, None)
     if was is None:
@@ -205,13 +197,13 @@ def settle(state: DirectoryState, group: GroupId) -> Unsettled | None:
 
 
 def enter_route(state: DirectoryState, g: Group, copies: tuple[Copy, ...]) -> None:
-    """Of a group at rest: if it has one copy, which can be read, everybody may pin that."""
+    """Cache the route of a settled group with a single readable copy, which any client may pin."""
     if len(copies) == 1 and is_readable(copies[0]):
         state.routes[g.id] = route(state, g, copies[0])
 
 
 def route(state: DirectoryState, g: Group, c: Copy) -> Route:
-    """The hint that a reader needs to ask the copy's node; a store has no address."""
+    """Build the route that tells a reader where a copy is. A shared store has an empty address."""
     sizes, copy_id, node = g.spec.sizes, c.id, c.node
     address = Peer("") if c.store else state.nodes[node].address
     tier = state.hints.get(copy_id, c.tier) if state.hints else c.tier
@@ -260,7 +252,7 @@ def _leave(state: DirectoryState, group: GroupId, left: Unsettled) -> None:
 
 
 def is_at_rest(g: Group, copies: tuple[Copy, ...]) -> bool:
-    """Is there nothing that time or housekeeping has yet to do about a group?"""
+    """Return whether a group has no pending deadline or background work."""
     if g.leaving or (g.state is not LOCAL and g.state is not REMOTE):
         return False
     for copy in copies:
@@ -274,8 +266,9 @@ def is_at_rest(g: Group, copies: tuple[Copy, ...]) -> bool:
 def is_unchanged(
     state: DirectoryState, group: GroupId, copy: Copy, entry: InventoryEntry | None
 ) -> bool:
-    """Does an inventory merely confirm the record? A fast path, because puts wait for the
-    comparison after a failover.
+    """Return whether an inventory entry only confirms the recorded copy.
+
+    This is a fast path, because puts wait for reconciliation after a failover.
     """
     if (
         entry is None
@@ -292,7 +285,7 @@ def is_unchanged(
 
 
 def left_to_do(state: DirectoryState, g: Group, copies: tuple[Copy, ...]) -> Unsettled | None:
-    """What time or housekeeping has yet to do about a group; None: it is at rest."""
+    """Return a group's pending deadlines and background work, or None if it is settled."""
     if is_at_rest(g, copies):
         return None
     now_in = g.state
@@ -330,20 +323,24 @@ def left_to_do(state: DirectoryState, g: Group, copies: tuple[Copy, ...]) -> Uns
 
 
 def _can_end(state: DirectoryState, g: Group, copies: tuple[Copy, ...]) -> bool:
-    """Does nothing keep an evict waiting any more?"""
+    """Return whether no write or hold blocks a group's deferred eviction."""
     if g.state not in READABLE or g.id in state.referred:
         return False
     return not any(copy.id in state.pinned for copy in copies if is_readable(copy))
 
 
 def stays(state: DirectoryState, g: Group, c: Copy) -> bool:
-    """Does a retiring copy stay, whatever the time is?"""
+    """Return whether a RETIRING copy must outlast its grace period.
+
+    It must if it is pinned, or if it is intact and the group has no readable copy.
+    """
     return c.role is RETIRING and not c.absent and (c.id in state.pinned or is_kept(state, g, c))
 
 
 def is_kept(state: DirectoryState, g: Group, c: Copy) -> bool:
-    """Does a retiring copy stay after its grace, because nothing else of the group can be read
-    (`rows.not_the_last`)?
+    """Return whether a copy could be promoted and its group has no readable copy.
+
+    Such a RETIRING copy outlasts its grace period (see `transitions.not_the_last`).
     """
     return (
         g.state in READABLE and can_be_heir(g, c) and not any(map(is_readable, state.copies[g.id]))

@@ -1,11 +1,12 @@
-"""Leases over restarts (rule 10): a lease that nobody renews ends, however often the directory
-starts.
+"""Leases across restarts: an unrenewed lease expires, however often the directory restarts.
 
-A renewal is soft, so that a heartbeat costs no commit. After a start nobody knows when the last one
-came. So the start gives each lease its full length and writes down when that ends. The holder's
-first renewal deletes that record; until then no later start gives more. A lease is never cut short.
-A dead holder's lease ends within one lease length, in directory time, of the first start after its
-death. While such an end is waited for, a Tick saves directory time (`lease_save_ms`).
+Renewals are soft state, so that a heartbeat costs no commit. A restarted directory therefore does
+not know the last renewal. It grants each lease its full length and persists that expiry. The
+holder's first renewal deletes the record; until then, later restarts do not extend the lease.
+
+A lease is never shortened. A dead holder's lease expires within one lease length, in directory
+time, of the first start after its death. While a persisted lease is running, a `Tick` saves
+directory time every `lease_save_ms`.
 """
 
 from __future__ import annotations
@@ -18,8 +19,10 @@ from pinfold.core.ids import NodeName, SessionId
 
 
 def fix(state: DirectoryState, config: DirectoryConfig) -> list[Write]:
-    """At a start: a lease that an earlier start has fixed ends as fixed; any other gets its full
-    length from now.
+    """Set every lease's expiry at the start of a term, and return the writes that persist them.
+
+    An expiry that an earlier start persisted is kept. Any other lease gets its full length from
+    now.
     """
     now = state.meta.clock_ms
     writes: list[Write] = []
@@ -40,31 +43,31 @@ def fix(state: DirectoryState, config: DirectoryConfig) -> list[Write]:
 
 
 def renew_session(turn: Turn, number: SessionId) -> None:
-    """Its holder was heard: its full length from now."""
+    """Extend a session's lease to its full length from now."""
     lift_session(turn, number)
     turn.state.session_due[number] = turn.now + turn.state.sessions[number].lease_ms
 
 
 def lift_session(turn: Turn, number: SessionId) -> None:
-    """What a start has fixed counts no more: the holder was heard, or is gone."""
+    """Delete a session's persisted lease expiry, after the session has renewed or ended."""
     if turn.state.session_leases.pop(number, None) is not None:
         turn.persist.append((effects.SESSION_LEASES, number, None))
 
 
 def renew_node(turn: Turn, name: NodeName) -> None:
-    """The node was heard: its full length from now."""
+    """Extend a node's lease to its full length from now."""
     lift_node(turn, name)
     turn.state.node_due[name] = turn.now + turn.config.node_lease_ms
 
 
 def lift_node(turn: Turn, name: NodeName) -> None:
-    """As `lift_session`."""
+    """Delete a node's persisted lease expiry, after the lease was renewed or has ended."""
     if turn.state.node_leases.pop(name, None) is not None:
         turn.persist.append((effects.NODE_LEASES, name, None))
 
 
 def must_save(turn: Turn) -> bool:
-    """Is a lease fixed, and is the last saved directory time `lease_save_ms` old?"""
+    """Return whether a persisted lease is running and the saved clock is `lease_save_ms` old."""
     state = turn.state
     return turn.now - state.saved_ms >= turn.config.lease_save_ms and bool(
         state.session_leases or state.node_leases

@@ -1,8 +1,8 @@
-"""The one place where a group's record changes: look up the row, check its checks, call its body,
-swap the result in.
+"""The only module that changes a group's record.
 
-Around the record the ledger keeps what follows from it: indexes, space (CAP-1), holds that ended as
-LOST, orders, and the groups whose waiters must be looked at.
+A change looks up the transition, checks its preconditions, calls its body and replaces the record.
+The ledger then updates everything that depends on the record: indexes, space in use (CAP-1), lost
+holds, orders to nodes, and the groups whose waiters must be checked.
 """
 
 from __future__ import annotations
@@ -51,11 +51,8 @@ from pinfold.core.reports import Part
 NO_COPIES: tuple[Copy, ...] = ()
 
 
-# ---- looking
-
-
 def authority_of(copies: tuple[Copy, ...]) -> Copy | None:
-    """The authoritative copy, absent or not."""
+    """Return the authoritative copy, even if it is absent, or None."""
     for copy in copies:
         if copy.role is AUTHORITATIVE:
             return copy
@@ -70,7 +67,10 @@ def copy_in(copies: tuple[Copy, ...], wanted: CopyId) -> Copy | None:
 
 
 def read_off(turn: Turn, g: Group, c: Copy, **known: Any) -> Known:
-    """The numbers of a record that rows may see; `known` are the caller's own."""
+    """Collect the values that a transition may read from a group's copies and holds.
+
+    `overrides` sets the fields that the caller supplies.
+    """
     state = turn.state
     config = turn.config
     copies = state.copies.get(g.id, NO_COPIES)
@@ -110,9 +110,7 @@ def read_off(turn: Turn, g: Group, c: Copy, **known: Any) -> Known:
 
 
 def why_not(turn: Turn, g: Group, on: On, c: Copy, k: Known) -> Refusal | None:
-    """Ask the law: may `on` happen to `c` of `g`? None, or the refusal of the first check that says
-    no.
-    """
+    """Return the refusal of the first failed precondition, or None if the event is allowed."""
     return _ask(turn, g, on, table.find(g, on, c), c, k)
 
 
@@ -127,7 +125,7 @@ def _ask(turn: Turn, g: Group, on: On, row: Row | None, c: Copy, k: Known) -> Re
 
 
 def _refusal(turn: Turn, g: Group, reason: str, row: str, check: str) -> Refusal:
-    """A refusal that names the hold or move in the way, if there is one."""
+    """Build a refusal that names the blocking hold or move, if there is one."""
     detail = ""
     if reason == "Unreadable":
         detail = why_unreadable(g.state, g.reason)
@@ -145,6 +143,7 @@ def _retry_after(turn: Turn, g: Group, reason: str) -> int:
 
 
 def _holder(turn: Turn, g: Group, reason: str) -> str:
+    """Name the hold or move that caused a refusal, or return "" if there is none."""
     state = turn.state
     if reason == "Pinned":
         for copy in state.copies.get(g.id, NO_COPIES):
@@ -157,12 +156,10 @@ def _holder(turn: Turn, g: Group, reason: str) -> str:
     return ""
 
 
-# ---- changing
-
-
 def happen(turn: Turn, g: Group, on: On, c: Copy, k: Known) -> Refusal | None:
-    """Let `on` happen to `c` of `g`: None, and the record is changed; or a refusal, and nothing
-    is.
+    """Apply `event` to a copy of a group, if the transition table allows it.
+
+    Return None on success. A refusal changes nothing.
     """
     row = table.find(g, on, c)
     refusal = _ask(turn, g, on, row, c, k)
@@ -174,13 +171,14 @@ def happen(turn: Turn, g: Group, on: On, c: Copy, k: Known) -> Refusal | None:
 
 
 def change(turn: Turn, g: Group, row: Row, c: Copy, k: Known) -> None:
-    """Apply a row whose checks have said yes."""
+    """Apply a transition whose preconditions have passed."""
     state = turn.state
     before = state.copies.get(g.id, NO_COPIES)
     after, subject = row.body(g, c, k)
     if after.state not in row.to:
         raise InvariantViolation(
-            "EPOCH-1", f"row {row.name} ended in {after.state.name}, which the table does not allow"
+            "EPOCH-1",
+            f"transition {row.name} ended in {after.state.name}, which the table does not allow",
         )
     if len(before) <= 1 and (not before or before[0].id == c.id):
         listed = NO_COPIES if subject is None or subject.id == NO_COPY else (subject,)
@@ -198,8 +196,10 @@ def _listed(
     before: tuple[Copy, ...],
     k: Known,
 ) -> tuple[Copy, ...]:
-    """The list after a row: its `body` has made the copy concerned, its `others` decides about each
-    other copy.
+    """Return a group's copies after a transition.
+
+    `subject` is the affected copy as the body returned it, or None if it was removed. The
+    transition's `others` function decides about each other copy.
     """
     others = row.others
     listed: list[Copy] = []
@@ -221,7 +221,7 @@ def _listed(
 
 
 def _swap(turn: Turn, before: tuple[Copy, ...], after: Group, listed: tuple[Copy, ...]) -> None:
-    """Put the new record in, and follow each copy that is new, changed or gone."""
+    """Store and persist a group's new record, and update all state that depends on it."""
     state = turn.state
     group = after.id
     was = state.groups.get(group)
@@ -250,7 +250,7 @@ def _swap(turn: Turn, before: tuple[Copy, ...], after: Group, listed: tuple[Copy
 
 
 def _follow(turn: Turn, g: Group, before: tuple[Copy, ...], listed: tuple[Copy, ...]) -> None:
-    """Each copy that is new, changed or gone."""
+    """Call the matching handler for each copy that was added, changed or removed."""
     stayed = 0
     for copy in listed:
         was = copy_in(before, copy.id) if before else None
@@ -266,7 +266,7 @@ def _follow(turn: Turn, g: Group, before: tuple[Copy, ...], listed: tuple[Copy, 
 
 
 def _enter(turn: Turn, g: Group, copy: Copy) -> None:
-    """Index a copy that is new, count its space, and order it to be made."""
+    """Index a new copy, count its space and, if it is INCOMING, order its creation."""
     state = turn.state
     copy_id, place = copy.id, copy.node
     state.group_of[copy_id] = g.id
@@ -280,14 +280,14 @@ def _enter(turn: Turn, g: Group, copy: Copy) -> None:
 
 
 def _changed(turn: Turn, was: Copy, copy: Copy) -> None:
-    """A copy in another role: FREEING ends its holds and orders it to go."""
+    """Account for a changed copy. One that becomes FREEING loses its holds and is ordered freed."""
     state = turn.state
     if (copy.role is FREEING) is not (was.role is FREEING):
         add(state.freeing, copy.node, copy.slots if copy.role is FREEING else -copy.slots)
     if copy.role is FREEING and was.role is not FREEING:
         if was.role is not INCOMING and copy.id in state.pinned:
-            # Pair assertion to the check `no_pins_on_it`: only a writer's own pin may end by the
-            # end of its write.
+            # A second check of the precondition `no_pins_on_it`. Only a writer's own pin may end
+            # this way, when its write is aborted.
             raise InvariantViolation(
                 "USE-1",
                 f"{copy.id} would be freed under {', '.join(map(str, turn.holds_on(copy.id)))}",
@@ -298,6 +298,7 @@ def _changed(turn: Turn, was: Copy, copy: Copy) -> None:
 
 
 def _left(turn: Turn, copy: Copy) -> None:
+    """Mark the holds on a removed copy as lost, unindex the copy and release its space."""
     state = turn.state
     for hold in turn.holds_on(copy.id):
         lose(turn, hold)
@@ -317,7 +318,7 @@ def _left(turn: Turn, copy: Copy) -> None:
 
 
 def forget(turn: Turn, g: Group) -> Refusal | None:
-    """Delete a record, if its row for DELETE says so: EVICTED, list empty, nobody refers to it."""
+    """Delete the record of an EVICTED group without copies or refs, or return the refusal."""
     state = turn.state
     refusal = why_not(turn, g, On.DELETE, NOWHERE, read_off(turn, g, NOWHERE))
     if refusal is not None:
@@ -341,12 +342,11 @@ def forget(turn: Turn, g: Group) -> Refusal | None:
     return None
 
 
-# ---- orders that follow (rules 4 and 8)
-
-
 def order_making(turn: Turn, g: Group, copy: Copy) -> None:
-    """Order an INCOMING copy to be made: reserved for its writer, fetched, or spilled to a store by
-    the source's node.
+    """Order the creation of an INCOMING copy.
+
+    The order is `Reserve` for a writer, `Fetch` for a copy on a node, or `Spill`, sent to the
+    source's node, for a copy in a shared store.
     """
     state = turn.state
     if g.state is WRITING:
@@ -375,7 +375,7 @@ def order_making(turn: Turn, g: Group, copy: Copy) -> None:
 
 
 def order_freeing(turn: Turn, copy: Copy) -> None:
-    """Order a FREEING copy to go, by its node or by its store's steward."""
+    """Order the deletion of a FREEING copy, by its node or by its shared store's steward."""
     if copy.store:
         steward = steward_of(turn.state, copy.node)
         if steward:
@@ -387,9 +387,9 @@ def order_freeing(turn: Turn, copy: Copy) -> None:
 def order_scan(
     turn: Turn, store: NodeName, steward: NodeName, due: int, sought: tuple[CopyId, ...] = ()
 ) -> None:
-    """Order a list of a store's objects. `due`: when the next one is."""
+    """Order a steward to list a shared store's objects. `due` is the time of the next scan."""
     last = turn.state.scans.get(store)
-    # After an unanswered order, the steward's position is unknown.
+    # Restart the listing after an unanswered order, because the steward's position is unknown.
     listing = (
         last.listing
         if last and not last.node and last.listing and last.listing.steward == steward
@@ -403,8 +403,9 @@ def order_scan(
 
 
 def steward_of(state: DirectoryState, store: NodeName) -> NodeName:
-    """The node that acts for a remote store: the first alive one by name, healthy ones first; ""
-    when there is none.
+    """Return the node that scans and garbage-collects a shared store, or "" if there is none.
+
+    The steward is the first live node by name that reaches the store, preferring healthy nodes.
     """
     alive = [node.name for node in state.nodes.values() if node.alive and store in node.stores]
     healthy = [

@@ -1,8 +1,7 @@
-"""Where copies go (rule 4): moves and replicas, what the worker's report means, evictions and
-losses.
+"""Moves, replicas, evictions and lost copies (see Migration in protocol.md).
 
-The move id is the target's copy id. Space at the target counts from the commit that begins the
-move; the order leaves after it.
+A move's ID is its target's copy ID. The target's space counts from the commit that starts the move,
+and the order is sent after that commit.
 """
 
 from __future__ import annotations
@@ -68,8 +67,9 @@ def begin(
     wanted_epoch: int = 0,
     deadline_ms: int = 0,
 ) -> Refusal | None:
-    """Begin a move to a node or store, or complete it at once where the target has the bytes
-    already.
+    """Start a move to a node or store, and return None or the refusal.
+
+    If the target already has the data, the move commits immediately.
     """
     place = _target(turn, target, group.spec.slots)
     if isinstance(place, Refusal):
@@ -101,7 +101,7 @@ def begin(
 
 
 def _target(turn: Turn, target: NodeName, slots: int) -> bool | Refusal:
-    """Is the target a store? Or a refusal when nothing can be placed there."""
+    """Refuse a target that cannot receive the copy, or else return whether it is a shared store."""
     if capacity.is_store(turn, target):
         return True
     if not target:
@@ -133,9 +133,9 @@ def _target(turn: Turn, target: NodeName, slots: int) -> bool | Refusal:
 
 
 def already_there(turn: Turn, group: Group, target: NodeName) -> list[Copy]:
-    """Copies of the present content at the target, coming or going.
+    """Return the copies of a group's current content at `target`, in any role except FREEING.
 
-    What is older than the last `Create` is another content.
+    A copy older than the last `Create` may hold different bytes, and does not count.
     """
     return [
         copy
@@ -147,8 +147,9 @@ def already_there(turn: Turn, group: Group, target: NodeName) -> list[Copy]:
 
 
 def _out_of_reach(turn: Turn, group: Group, target: NodeName) -> Refusal | None:
-    """Refuse a move between a node and a store that the node cannot reach: it could not copy,
-    report or free there.
+    """Refuse a move between a node and a shared store that the node cannot reach.
+
+    The node could not copy, report or free objects in that store.
     """
     authority = authority_of(turn.state.copies.get(group.id, NO_COPIES))
     if authority is None or authority.store == capacity.is_store(turn, target):
@@ -177,8 +178,8 @@ def cancel(turn: Turn, body: CancelMove) -> ItemAnswer | Refusal:
     if group.state not in MOVING or group.target != body.move:
         return Refusal("StaleMove", f"{body.move}", f"{group.state.name}/ENDED", "is_target")
     if group.source == NO_COPY:
-        # The source was lost: the target is the only copy there may ever be. Ending it would be a
-        # loss by request.
+        # The source was lost, so the target is the only possible copy. Canceling would lose the
+        # group.
         why = "the source is lost; the only copy is still migrating"
         return Refusal("Unreadable", why, f"{group.state.name}/ENDED", "authority_present")
     refusal = end_incoming(turn, group, body.move, Reason.CANCELLED)
@@ -215,9 +216,9 @@ def replicate(turn: Turn, body: Replicate, ordinal: int = 0) -> ItemAnswer | Ref
 
 
 def place_for_replica(turn: Turn, group: Group) -> NodeName:
-    """Where a replica goes if nobody says where: to the least full node that can reach the group.
+    """Return the least full node that can fetch a group, for a replica without an explicit target.
 
-    One that is there or on its way will do. "": there is no such node.
+    A node that has a replica or an incoming copy is returned instead. "" means that no node fits.
     """
     for copy in turn.state.copies.get(group.id, NO_COPIES):
         if copy.role in (Role.INCOMING, Role.REPLICA) and not copy.absent:
@@ -246,15 +247,15 @@ def drop_replica(turn: Turn, body: DropReplica) -> ItemAnswer | Refusal:
 
 
 def done(turn: Turn, group: Group, copy: Copy, manifest: bytes) -> Refusal | None:
-    """A worker's CopyDone.
+    """Apply a worker's `CopyDone`.
 
-    For the live move's target this is the commit point: only copy id and manifest must match (rule
-    4).
+    For a move's target this is the commit point, where only the copy ID and the manifest hash must
+    match.
     """
     moving = group.state in MOVING and copy.id == group.target
     known = read_off(turn, group, copy, manifest=manifest)
     if moving and group.cause is Cause.PRESSURE:
-        # The source's space is the purpose of a spill.
+        # A spill exists to free the source's space, so skip the grace period.
         known.grace_due = min(known.grace_due, turn.now + 1)
     refusal = happen(turn, group, On.COPY_DONE, copy, known)
     if refusal is None and moving and group.cause is Cause.DRAIN:
@@ -264,9 +265,6 @@ def done(turn: Turn, group: Group, copy: Copy, manifest: bytes) -> Refusal | Non
     if refusal is not None and refusal.reason == "ManifestMismatch":
         end_incoming(turn, group, copy.id, Reason.CORRUPT)
     return refusal
-
-
-# ---- how things end
 
 
 def evict_group(turn: Turn, body: Evict) -> ItemAnswer | Refusal:
@@ -285,8 +283,10 @@ def evict_group(turn: Turn, body: Evict) -> ItemAnswer | Refusal:
 
 
 def evict(turn: Turn, group: Group, reason: Reason, expected_epoch: int = 0) -> Refusal | None:
-    """Give the group up: no authoritative copy from this commit on, bytes go when nobody is at
-    them.
+    """Evict a group now, or return the refusal.
+
+    From this commit on, the group has no authoritative copy. Its data is freed once it is no longer
+    in use.
     """
     state = turn.state
     stay = sum(
@@ -306,7 +306,7 @@ def evict(turn: Turn, group: Group, reason: Reason, expected_epoch: int = 0) -> 
 def end_incoming(
     turn: Turn, group: Group, copy_id: CopyId, reason: Reason, gone: bool = False
 ) -> Refusal | None:
-    """An INCOMING copy will not come: a write is over, a move aborts, a replica fails."""
+    """Abort the write, move or replication that is creating an INCOMING copy."""
     copy = copy_in(turn.state.copies.get(group.id, NO_COPIES), copy_id)
     if copy is None:
         return Refusal("StaleReport", f"{copy_id} is not in the record", check="listed")
@@ -321,7 +321,7 @@ def end_incoming(
 
 
 def gone(turn: Turn, group: Group, copy: Copy, reason: Reason) -> Refusal | None:
-    """A copy is not there any more (Freed, lost, counted absence, absence limit)."""
+    """Remove a copy that was freed, lost, confirmed missing or absent for too long."""
     if copy.role is Role.INCOMING:
         return end_incoming(turn, group, copy.id, reason, gone=True)
     lost = copy.role is Role.AUTHORITATIVE

@@ -1,8 +1,8 @@
-"""Quotas: the most slots and records that the copies of one tenant may have together.
+"""Quotas: limits on the total slots and records of one tenant's copies.
 
-A group counts from its `Create` until it is evicted, and again for each replica and each retiring
-copy that a pin keeps. A tenant near its quota loses its own least valuable copies
-(`eviction.free_quota`), and no other tenant loses any.
+A group counts from its `Create` until its eviction, and counts again for each replica and each
+pinned retiring copy. A tenant near its quota loses its own least valuable copies
+(`eviction.evict_for_quota`), and other tenants lose none.
 """
 
 from __future__ import annotations
@@ -23,7 +23,10 @@ RECOUNT_BATCHES: Final = 16
 def quota_of(
     config: DirectoryConfig, tenant: str, limits: Mapping[str, TenantLimits] | None = None
 ) -> int:
-    """In slots; 0: none. `limits`, which were set at run time, override the configuration."""
+    """Return a tenant's quota in slots, or 0 if it has none.
+
+    `limits`, which are set at run time, override the configuration.
+    """
     for wanted in (tenant, OTHERS) if limits or config.quotas else ():
         if limits and wanted in limits and limits[wanted].quota_bytes:
             return limits[wanted].quota_bytes // SLOT_BYTES
@@ -34,9 +37,9 @@ def quota_of(
 
 
 def records_of(state: DirectoryState, config: DirectoryConfig, tenant: str) -> int:
-    """The record limit of a tenant that has a quota.
+    """Return the record limit of a tenant that has a quota.
 
-    By default, its share of the records is its share of the nodes' slots.
+    By default, the tenant's share of the records equals its share of the nodes' slots.
     """
     if records := limits_of(state.tenants, tenant).records:
         return records
@@ -61,7 +64,10 @@ def exceeds(
     records: int,
     mark: int = 1000,
 ) -> bool:
-    """Would the tenant be above `mark` thousandths of its quota, with this much more?"""
+    """Return whether these extra slots and records would exceed a share of the tenant's quota.
+
+    `watermark` is that share, in thousandths.
+    """
     quota = quota_of(config, tenant, state.tenants)
     return quota > 0 and (
         state.taken.get(tenant, 0) + slots > quota * mark // 1000
@@ -75,7 +81,10 @@ def counts(group: Group) -> bool:
 
 
 def copies_counted(state: DirectoryState, group: Group) -> int:
-    """The target of a write or migration is the group itself."""
+    """Return how many copies of a group count against its tenant's quota.
+
+    The target of a write or migration counts as the group itself, not as an extra copy.
+    """
     return counts(group) + sum(
         [
             copy.role is REPLICA
@@ -87,7 +96,7 @@ def copies_counted(state: DirectoryState, group: Group) -> int:
 
 
 def count_all(state: DirectoryState, config: DirectoryConfig) -> None:
-    """At a start: only now it is known which tenants have quotas."""
+    """Compute every tenant's usage at the start of a term, when the quotas are first known."""
     state.taken, state.records, state.charged = {}, {}, {}
     for group in state.groups.values() if config.quotas or state.tenants else ():
         _charge(state, config, group)
@@ -97,7 +106,7 @@ def count_all(state: DirectoryState, config: DirectoryConfig) -> None:
 
 
 def _charge(state: DirectoryState, config: DirectoryConfig, group: Group) -> bool:
-    """Bring a group's part of its tenant's usage up to date. True: it has grown."""
+    """Update a group's share of its tenant's usage, and return whether the share grew."""
     tenant = group.spec.key.tenant
     slots, records = state.charged.pop(group.id, (0, 0))
     copies = copies_counted(state, group) if quota_of(config, tenant, state.tenants) else 0
@@ -109,19 +118,23 @@ def _charge(state: DirectoryState, config: DirectoryConfig, group: Group) -> boo
 
 
 def follow(turn: Turn, group: Group) -> None:
-    """A record has changed, or a pin on a retiring copy has ended."""
+    """Update quota usage after a group's record changes or a pin on a retiring copy ends."""
     if _charge(turn.state, turn.config, group):
         _watch(turn, group.spec.key.tenant)
 
 
 def _watch(turn: Turn, tenant: str) -> None:
+    """Request eviction for a tenant that is above the high watermark of its quota."""
     if exceeds(turn.state, turn.config, tenant, 0, 0, turn.config.high):
         turn.state.crowding.setdefault(tenant, 0)
         turn.wake(turn.now)
 
 
 def recount(turn: Turn, after: GroupId) -> None:
-    """A quota has changed: count and rank the next batch of groups, so that no step takes long."""
+    """Recount and rerank the next batch of groups after a quota change.
+
+    Batches keep each step short.
+    """
     state = turn.state
     some = list(
         islice(ids_after(state.in_order, after), RECOUNT_BATCHES * turn.config.housekeeping_items)

@@ -1,9 +1,9 @@
-"""The law: every legal change of a group's record, as two tables.
+"""The transition table: every legal change of a group's record.
 
-`MOVES` says what may happen in each state, and in which states it may end. The rules above it say,
-for each event, which checks are asked, how the record changes, and what may be ordered. Only
-`ledger.py` acts on these tables. `specs/lifecycle.md` with its diagram, the proofs, the
-`transitions` machine of the tests and `pinfold explain` are made from them.
+Each `Rule` gives an event's preconditions, its change to the record and its possible effects.
+`STATE_RULES` lists the rules that apply in each state, with their possible next states. Only
+`ledger.py` acts on these tables. They are also the source of `specs/lifecycle.md` and its diagram,
+the proofs, the tests' `transitions` state machine and `pinfold explain`.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from pinfold.core.ids import Role, State
 
 
 class On(IntEnum):
-    """What can happen to a record."""
+    """The events that can apply to a group's record."""
 
     CREATE = 0
     SEALED = 1
@@ -31,22 +31,21 @@ class On(IntEnum):
     ADOPT = 5
     COPY_DONE = 6
     ENDED = 7
-    """An INCOMING copy will not come: write given up, move aborted, replica failed."""
+    """The write, move or replication that was creating an INCOMING copy is aborted."""
     LEAVE = 8
     EVICT = 9
     DUE = 10
     GONE = 11
-    """A copy is not there any more: Freed, lost, counted absent, or dropped after the absence
-    limit.
-    """
+    """A copy no longer exists: it was freed, lost, confirmed missing or absent for too long."""
     LAPSE = 12
     RETURN = 13
     REPLICATE = 14
     DROP_REPLICA = 15
     DELETE = 16
     FOUND = 17
-    """A node or store has a whole copy that a restored record lacks (`adopting.py`): REPLICA if it
-    has the record's content, else AUTHORITATIVE.
+    """After a restore, a node or store reports a complete, unrecorded copy (see `adoption.py`).
+
+    The copy's role is REPLICA if it has the record's content, and otherwise AUTHORITATIVE.
     """
 
 
@@ -57,7 +56,7 @@ Others = Callable[[Group, Copy, Copy, bool, Known], Copy | None]
 
 @define(frozen=True)
 class Check:
-    """`says(g, c, k)`: may it happen? When it says no, the refusal is `refusal`."""
+    """A named condition of a transition. If `predicate` is false, `refusal` is the reason given."""
 
     name: str
     says: Asked
@@ -66,7 +65,11 @@ class Check:
 
 @define(frozen=True, eq=False)
 class Rule:
-    """`role` is that of the copy concerned, None for any. `effects`: what may follow from it."""
+    """The preconditions, record change and possible `effects` of one event.
+
+    `role` is the role of the affected copy, or None for any. `body` changes the group and that
+    copy, and `others` changes each other copy.
+    """
 
     on: On
     role: Role | None
@@ -78,7 +81,7 @@ class Rule:
 
 @define(frozen=True)
 class Row:
-    """A rule in one state. `to`: the states it may end in."""
+    """A rule in one state, with the states in which it may end."""
 
     state: State
     on: On
@@ -137,7 +140,7 @@ _NEWEST = _check(transitions.is_newest, "StaleCopy")
 _EMPTY = _check(transitions.list_empty, "AlreadyEvicting")
 
 # fmt: off
-# what can happen    event            to a copy      asked first                             the record           its other copies            what may follow
+# rule               event            copy's role    preconditions                           body                 other copies                effects
 CREATE        = Rule(On.CREATE,       None,          (_ROOM,),                               transitions.create,         None,                       ("Reserve",))
 CREATE_ANEW   = Rule(On.CREATE,       None,          (*_NEW, _ROOM),                         transitions.create,         transitions.create_others,         ("Reserve", "Free", "wake"))
 CREATE_MOVING = Rule(On.CREATE,       None,          (*_NEW, _BROUGHT, _ROOM),               transitions.create,         transitions.create_others,         ("Reserve", "Free", "wake"))
@@ -173,19 +176,19 @@ FOUND         = Rule(On.FOUND,        AUTHORITATIVE, (_NEWEST,),                
 FOUND_SPARE   = Rule(On.FOUND,        REPLICA,       (_SAME, _HEIR, _APART),                 transitions.replica_done,   None,                       ("wake",))
 DELETE        = Rule(On.DELETE,       None,          (_EMPTY, _UNREFERENCED),                transitions.unchanged,      None,                       ("forget",))
 # fmt: on
-# For COPY_DONE and ENDED, role REPLICA stands for an INCOMING copy that is not the record's target.
+# For COPY_DONE and ENDED, the role REPLICA means an INCOMING copy that is not the record's target.
 
 READABLE: Final = (LOCAL, MIGRATING_OUT, REMOTE, MIGRATING_IN)
 MOVING: Final = (MIGRATING_OUT, MIGRATING_IN)
 
 Ends = tuple[State, ...]
 STAYS: Final[Ends] = ()
-"""The state is the same afterwards."""
+"""The transition leaves the group's state unchanged."""
 OWNED: Final = (LOCAL, REMOTE)
 OVER: Final = (EVICTING, EVICTED)
 
 OLD: Final = dict.fromkeys((OLD_GONE, OLD_AWAY, OLD_BACK, FREED), STAYS)
-"""Copies that do not count any more."""
+"""The rules for RETIRING and FREEING copies, which no longer serve reads."""
 SERVED: Final[dict[Rule, Ends]] = {
     **dict.fromkeys(
         (REF, LEAVE, REPLICATE, REPLICA_DONE, REPLICA_ENDED, DROP_REPLICA, FOUND_SPARE), STAYS
@@ -194,11 +197,11 @@ SERVED: Final[dict[Rule, Ends]] = {
     **dict.fromkeys((REPLICA_GONE, REPLICA_AWAY, REPLICA_BACK, SPARE_DUE), STAYS),
     **OLD,
 }
-"""Of each state in which the group can be read."""
+"""The rules of every state in which the group is readable."""
 AT_NODE: Final = {OWNER_AWAY: STAYS, OWNER_BACK: STAYS}
-"""Of those in which a node owns it: a store is never away."""
+"""The rules of the states in which a node owns the group. A shared store is never absent."""
 TAKEN: Final = {ADOPT: OWNED, FOUND: OWNED}
-"""Of those in which nothing moves."""
+"""The rules of the readable states without a move in progress."""
 MOVED: Final = {PIN_MOVING: STAYS, MOVE_DONE: OWNED, MOVE_ENDED: (*OWNED, *OVER)}
 
 MOVES: Final[dict[State, dict[Rule, Ends]]] = {
@@ -246,15 +249,16 @@ REFUSES: Final[dict[State, dict[On, str]]] = {
     EVICTING: _OVER,
     EVICTED: _OVER,
 }
-"""The word for an event that may not happen in a state. An event without a word here has come too
-late: `StaleReport`.
+"""The refusal reason for an event that has no transition in a state.
+
+An event that is not listed arrived too late, and is refused with `StaleReport`.
 """
 
 ANSWERS: Final = {
     "Joined": "the group is being written, or its only copy is migrating: the caller may wait",
-    "Exists": "it can be read: the caller gets a PIN",
+    "Exists": "the group is already readable: the caller gets a pin",
 }
-"""The two words that are no refusals: `Create` is answered so."""
+"""The two reasons that are not errors: `Create` returns them as successful responses."""
 
 ROWS: Final[tuple[Row, ...]] = tuple(
     Row(
@@ -276,13 +280,13 @@ TABLE: Final[dict[tuple[int, int, int], Row]] = {
     for row in ROWS
     for role in (Role if row.role is None else (row.role,))
 }
-"""`(state, event, role of the copy concerned)` -> row."""
+"""The transition for each `(state, event, role of the affected copy)`."""
 
 _COPY_DONE, _ENDED = On.COPY_DONE, On.ENDED
 
 
 def find(g: Group, on: On, c: Copy) -> Row | None:
-    """The row for `on` happening to `c` of `g`, or None: it is refused by `REFUSES`."""
+    """Return the transition for an event on a copy of a group, or None if the event is illegal."""
     role = c.role
     if role is INCOMING and (on is _COPY_DONE or on is _ENDED) and c.id != g.target:
         role = REPLICA
@@ -290,5 +294,5 @@ def find(g: Group, on: On, c: Copy) -> Row | None:
 
 
 def word_of(state: State, on: On) -> str:
-    """The word for a pair without a row."""
+    """Return the reason for refusing an event that has no transition in this state."""
     return REFUSES[state].get(on, "StaleReport")

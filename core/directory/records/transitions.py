@@ -1,14 +1,14 @@
-"""The rows' bodies and checks: what one table row does to one record. Pure functions of fixed
-shape.
+"""The preconditions and bodies of the transitions, as pure functions with fixed signatures.
 
-    check(g, c, k) -> bool                    may it happen?
-    body(g, c, k)  -> (g', c')                the group and the copy concerned; c' None: the copy
-                   leaves the list
-    others(g, c, o, held, k) -> o'            any other copy `o` (`held`: it has live pins); None: it leaves the list
+- A precondition, `(group, copy, facts) -> bool`, returns whether the event is allowed.
+- A body, `(group, copy, facts) -> (group, copy)`, returns the new group and the new affected copy.
+- An `others` function, `(group, copy, other, held, facts) -> other`, returns the new value of one
+  other copy. `held` is True if that copy has live pins.
 
-`g` is the record's fixed-shape part, `c` the copy concerned (`NOWHERE` when there is none), `k` the
-numbers that the door read off the lists. No function here sees a list, so each can be proved for
-all sizes (the door in `ledger.py` iterates).
+Returning None for a copy removes it from the record. The arguments are the fixed-size part of the
+record, the affected copy (`NULL_COPY` if there is none), and the `Facts` that `ledger.py` derived
+from the record's lists. Only the ledger iterates. No function here sees a list, so each can be
+proved for any number of copies.
 """
 
 from __future__ import annotations
@@ -54,15 +54,21 @@ NOWHERE: Final = Copy(NO_COPY, NodeName(""), False, Tier.DRAM, FREEING, 0)
 
 @define
 class Known:
-    """What a row may know besides the group and the copy concerned.
+    """The inputs of a transition other than the group and the affected copy.
 
-    `revision` is the one this step would get (the new epoch of a decision). `pins`: live pins on
-    the copy concerned; `readable_pins`: on all readable copies; `refs`: on the group. `others`:
-    other copies in the list. `readable`: readable copies in the list, `newest`: the highest
-    revision in an id of the others that are not FREEING. `promote`: the copy to promote if the
-    authoritative one is lost (NO_COPY: none), `promote_store`: it lies in a store. `gone`: the copy
-    concerned is not there any more. `due`: clock value at which what begins here is given up,
-    `grace_due`: at which a copy that retires here may be freed.
+    - `revision`: the revision that this change would get, which is the new epoch of a decision.
+    - `pins`, `readable_pins`: the live pins on the affected copy, and on all readable copies.
+    - `refs`: the live refs on the group.
+    - `others`, `readable`: the number of other copies, and of readable copies.
+    - `newest`: the highest revision in the ID of another copy that is not FREEING.
+    - `promote`: the copy to promote if the authoritative one is lost, or NO_COPY.
+    - `promote_store`: that copy is in a shared store.
+    - `gone`: the affected copy no longer exists.
+    - `wanted_epoch`: the epoch that the caller expects, or 0 for any.
+    - `room`: the target has capacity for the new copy.
+    - `at_target`: the target already has a copy of the current content.
+    - `due`: the directory time at which a copy that becomes absent now is dropped.
+    - `grace_due`: the directory time at which a copy that retires now may be freed.
     """
 
     revision: int
@@ -93,9 +99,6 @@ class Known:
     writer: SessionId = SessionId(0)
 
 
-# ---- building blocks
-
-
 def decided(
     g: Group,
     k: Known,
@@ -107,9 +110,10 @@ def decided(
     failures: int = 0,
     move_after: int = 0,
 ) -> Group:
-    """`g` after an ownership or lifecycle decision: new epoch (EPOCH-1), and no move unless said.
+    """Return the group after an ownership or lifecycle decision, at a new epoch (EPOCH-1).
 
-    An accepted evict goes on waiting for as long as there is something to evict.
+    The move is cleared unless `target` and `source` are given. A deferred eviction stays pending
+    until the group is EVICTING or EVICTED.
     """
     leaving = g.leaving and state is not EVICTING and state is not EVICTED
     return Group(
@@ -132,7 +136,10 @@ def decided(
 
 
 def noted(g: Group) -> Group:
-    """`g` after a change of its list that is no decision: version rises, epoch stays."""
+    """Return the group at a new version and the same epoch.
+
+    This suits any change that is not an ownership or lifecycle decision.
+    """
     return Group(
         g.id,
         g.spec,
@@ -153,9 +160,9 @@ def noted(g: Group) -> Group:
 
 
 def in_role(c: Copy, role: Role, due: int = 0) -> Copy:
-    """`c` in another role.
+    """Return the copy with a new role and deadline.
 
-    An absent copy keeps its own `due`: the instant at which it is dropped for good.
+    An absent copy keeps its own deadline, at which it is dropped permanently.
     """
     return Copy(
         c.id,
@@ -171,19 +178,17 @@ def in_role(c: Copy, role: Role, due: int = 0) -> Copy:
 
 
 def is_readable(c: Copy) -> bool:
-    """Readable copies are authoritative or replica, and not absent."""
+    """Return whether a copy is authoritative or a replica, and is not absent."""
     return (c.role is AUTHORITATIVE or c.role is REPLICA) and not c.absent
 
 
 def can_be_heir(g: Group, c: Copy) -> bool:
-    """May `c` become authoritative without a transfer? RETIRING may go back.
+    """Return whether a copy can become authoritative without a transfer.
 
-    FREEING never: its `Free` may have left. What is older than the last `Create` has other bytes.
+    A RETIRING copy can. A FREEING copy never can, because its `Free` may have been sent. A copy
+    older than the last `Create` may hold different bytes.
     """
     return (c.role is REPLICA or c.role is RETIRING) and not c.absent and c.id.revision >= g.created
-
-
-# ---- checks
 
 
 def is_target(g: Group, c: Copy, k: Known) -> bool:
@@ -199,6 +204,7 @@ def matches_manifest(g: Group, c: Copy, k: Known) -> bool:
 
 
 def not_leaving(g: Group, c: Copy, k: Known) -> bool:
+    """Require that the group has no deferred eviction."""
     return not g.leaving
 
 
@@ -215,7 +221,10 @@ def nothing_readable(g: Group, c: Copy, k: Known) -> bool:
 
 
 def not_being_brought(g: Group, c: Copy, k: Known) -> bool:
-    """False while a move goes on without its source: somebody is bringing the only copy."""
+    """Require an authoritative copy, which a move that has lost its source lacks.
+
+    Such a move is delivering the group's only copy, so a `Create` waits for it.
+    """
     return k.authority != NO_COPY
 
 
@@ -224,6 +233,7 @@ def policy_allows_moving(g: Group, c: Copy, k: Known) -> bool:
 
 
 def not_recompute(g: Group, c: Copy, k: Known) -> bool:
+    """Require that the caller does not prefer recomputing to reading a moving group."""
     return k.policy is not MOVEPOLICY_RECOMPUTE
 
 
@@ -248,6 +258,7 @@ def unreferenced(g: Group, c: Copy, k: Known) -> bool:
 
 
 def backed_off(g: Group, c: Copy, k: Known) -> bool:
+    """Require that the backoff after the group's last move has ended."""
     return k.now >= g.move_after
 
 
@@ -256,6 +267,7 @@ def not_at_target(g: Group, c: Copy, k: Known) -> bool:
 
 
 def has_room(g: Group, c: Copy, k: Known) -> bool:
+    """Require that the target has capacity for the new copy."""
     return k.room
 
 
@@ -272,16 +284,19 @@ def is_replica(g: Group, c: Copy, k: Known) -> bool:
 
 
 def not_last_readable(g: Group, c: Copy, k: Known) -> bool:
+    """Require that a referenced group has a readable copy other than this one."""
     return k.refs == 0 or k.readable > (1 if is_readable(c) else 0)
 
 
 def no_pins_on_it(g: Group, c: Copy, k: Known) -> bool:
+    """Require that the affected copy has no live pins."""
     return k.pins == 0
 
 
 def not_the_last(g: Group, c: Copy, k: Known) -> bool:
-    """While nothing can be read, an intact copy stays: it is what is promoted if the authoritative
-    one does not come back.
+    """Require that the copy is not an intact copy of a group without readable copies.
+
+    Such a copy must stay, so that it can be promoted if the authoritative one does not return.
     """
     return k.readable > 0 or not can_be_heir(g, c)
 
@@ -299,14 +314,14 @@ def is_newest(g: Group, c: Copy, k: Known) -> bool:
 
 
 def list_empty(g: Group, c: Copy, k: Known) -> bool:
+    """Require that the record lists no copies."""
     return k.others == 0
 
 
-# ---- bodies
-
-
 def create(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
-    """A new writer; whatever was there is only a list entry from now on."""
+    """Start a new write. The group's earlier copies stay listed, but no longer count as its
+    data.
+    """
     return Group(
         g.id,
         g.spec,
@@ -327,8 +342,9 @@ def create(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
 
 
 def create_others(g: Group, c: Copy, o: Copy, held: bool, k: Known) -> Copy | None:
-    """When a group is created anew, its older copies, absent or not, never count as authoritative
-    again (why 7).
+    """Retire a readable copy, or free an incoming one, when a group's content is replaced or lost.
+
+    An older copy, absent or not, never becomes authoritative again (see "Brief outage" in why.md).
     """
     if o.role is INCOMING:
         return in_role(o, FREEING)
@@ -338,7 +354,7 @@ def create_others(g: Group, c: Copy, o: Copy, held: bool, k: Known) -> Copy | No
 
 
 def sealed(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
-    """The only way from WRITING to LOCAL (rule 3)."""
+    """Make the writer's verified copy authoritative. This is the only way from WRITING to LOCAL."""
     return Group(
         g.id,
         g.spec,
@@ -374,15 +390,16 @@ def authority_retires(g: Group, c: Copy, o: Copy, held: bool, k: Known) -> Copy 
 
 
 def take_over(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
-    """The commit point of a move (MOVE-1): the bytes have come, or were there already as a replica
-    or retiring copy.
+    """Make the copy authoritative. This is the commit point of a move (MOVE-1).
+
+    The data has just arrived, or was already there as a replica or a retiring copy.
     """
     state = REMOTE if c.store else LOCAL
     return decided(g, k, state, move_after=k.now + k.backoff_ms), in_role(c, AUTHORITATIVE)
 
 
 def found(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
-    """A copy of which a restored record did not know is all there is of a newer content."""
+    """Make a copy that was found after a restore the only copy of the group's newer content."""
     after, copy = take_over(g, c, k)
     after.manifest, after.created = k.manifest, k.newest + 1
     return after, copy
@@ -393,10 +410,10 @@ def replica_done(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
 
 
 def move_ended(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
-    """Every abort of a move: back to the state before it, at a higher epoch.
+    """Abort a move for any reason, and return to the previous state at a higher epoch.
 
-    If the source was lost meanwhile, an heir that has come since is promoted; without one the group
-    is LOST.
+    If the source was lost during the move, a successor that has appeared since is promoted. Without
+    a successor, the group is LOST.
     """
     left = None if k.gone else in_role(c, FREEING)
     if k.authority == NO_COPY and k.promote != NO_COPY:
@@ -409,6 +426,11 @@ def move_ended(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
 
 
 def move_ended_others(g: Group, c: Copy, o: Copy, held: bool, k: Known) -> Copy | None:
+    """Update another copy after an aborted move.
+
+    Nothing changes unless the source was lost. Then the successor is promoted or, without one, the
+    copy is superseded.
+    """
     if k.authority != NO_COPY:
         return o
     if k.promote != NO_COPY:
@@ -421,8 +443,9 @@ def replica_ended(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
 
 
 def leave(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
-    """An evict waits for holds, or for the end of the write; no new holds from now on, so that it
-    ends.
+    """Defer an eviction until the write and all holds end.
+
+    New holds are refused from now on, so that the wait ends.
     """
     after = noted(g)
     after.leaving = True
@@ -430,23 +453,25 @@ def leave(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
 
 
 def evict(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
-    """`others` counts the copies that stay in the list (the absent ones without pins leave at
-    once).
+    """Move the group to EVICTING, or directly to EVICTED if no copy remains.
+
+    `facts.others` counts only the remaining copies. Unpinned absent copies are removed at once.
     """
     state = EVICTING if k.others else EVICTED
     return decided(g, k, state, reason=k.reason), c
 
 
 def evict_others(g: Group, c: Copy, o: Copy, held: bool, k: Known) -> Copy | None:
+    """Retire a pinned copy of an evicted group, remove an absent one, and free any other."""
     if held:
         return in_role(o, RETIRING, k.now)
     return None if o.absent else in_role(o, FREEING)
 
 
 def due(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
-    """A retiring copy may go: FREEING, which is final.
+    """Make a RETIRING copy FREEING, which is final.
 
-    An absent one leaves; its node is told when it returns.
+    An absent copy is removed instead. Its node is ordered to free it when the node returns.
     """
     left = None if c.absent else in_role(c, FREEING)
     if left is None and k.others == 0 and g.state is EVICTING:
@@ -455,15 +480,19 @@ def due(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
 
 
 def spare_gone(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
-    """A copy that was not authoritative has left."""
+    """Remove a copy that is not authoritative. An EVICTING group becomes EVICTED with its last
+    copy.
+    """
     if g.state is EVICTING and k.others == 0:
         return decided(g, k, EVICTED, reason=g.reason), None
     return noted(g), None
 
 
 def authority_gone(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
-    """The authoritative copy is lost: a replica is promoted and a move aborts; else a move goes on
-    alone; else LOST.
+    """Remove a lost authoritative copy.
+
+    If there is a successor, it is promoted and any move aborts. Otherwise a move in progress
+    continues without its source. Without either, the group is LOST.
     """
     if k.promote != NO_COPY:
         state = REMOTE if k.promote_store else LOCAL
@@ -475,6 +504,11 @@ def authority_gone(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
 
 
 def authority_gone_others(g: Group, c: Copy, o: Copy, held: bool, k: Known) -> Copy | None:
+    """Update another copy after the loss of the authoritative one.
+
+    A successor is promoted, and a move's target is then freed. Without a successor or a move, the
+    copy is superseded.
+    """
     if k.promote != NO_COPY:
         if o.id == k.promote:
             return in_role(o, AUTHORITATIVE)
@@ -485,15 +519,19 @@ def authority_gone_others(g: Group, c: Copy, o: Copy, held: bool, k: Known) -> C
 
 
 def lapse(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
-    """The copy's node is away: not readable, no new holds; existing holds stay (rule 9)."""
+    """Mark a copy absent because its node's lease expired.
+
+    The copy is unreadable and accepts no new holds, but existing holds remain.
+    """
     return noted(g), Copy(
         c.id, c.node, c.store, c.tier, c.role, c.slots, c.incarnation, k.due, True
     )
 
 
 def come_back(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
-    """Present and verified in a new incarnation: it counts again, at a new epoch where it is
-    authoritative.
+    """Restore an absent copy that a new incarnation of its node has verified.
+
+    Restoring the authoritative copy starts a new epoch.
     """
     back = Copy(
         c.id,
@@ -521,5 +559,5 @@ def drop_replica(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
 
 
 def unchanged(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
-    """Holds live beside the record; taking one changes no field of it."""
+    """Return the record unchanged. Holds are stored separately, so taking one changes no field."""
     return g, c
