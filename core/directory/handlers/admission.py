@@ -1,9 +1,9 @@
-"""Lets puts wait for space at the directory instead of being refused.
+"""Admission of puts, which may wait for space at the directory instead of being refused.
 
 Before a command with waiting `Create`s is applied, its groups are placed and their space is freed
-in one batch. If a node has yet to confirm that, the command is deferred, and its session's later
-commands queue behind it. A deferred command is neither applied nor answered, so to the protocol it
-is a delayed message: a restart drops it, and the client repeats it.
+in one batch. If a node has yet to confirm the frees, the command is deferred, and the session's
+later commands queue behind it. A deferred command is neither applied nor answered, so to the
+protocol it is a delayed message: a restart drops it, and the client resends it.
 """
 
 from __future__ import annotations
@@ -22,8 +22,9 @@ from pinfold.core.evolve import evolve
 from pinfold.core.ids import GroupId, NodeName, SessionId
 
 WAIT_MS: Final = 200
-"""The longest deferral, below the client's retry interval. The command is then applied with the
-space that there is.
+"""The longest deferral, which is below the client's retry interval.
+
+The command is then applied with the space that is available.
 """
 Plan = dict[GroupId | None, NodeName]
 Booked = dict[str, tuple[int, int]]
@@ -31,7 +32,7 @@ Booked = dict[str, tuple[int, int]]
 
 
 def admit(turn: Turn, command: Command) -> Command | None:
-    """The session's next command with its groups placed, or None if it is deferred."""
+    """Return the command with a node chosen for each put, or None if the command is deferred."""
     state, body = turn.state, command.body
     items = list(body.items) if isinstance(body, Batch) else [body]
     puts = {at: item for at, item in enumerate(items) if type(item) is Create and item.wait}
@@ -66,7 +67,10 @@ def admit(turn: Turn, command: Command) -> Command | None:
 
 
 def _place(turn: Turn, session: SessionId, item: Create, planned: Plan, booked: Booked) -> NodeName:
-    """Choose a node for a new group and evict for it. "": the `Create` will not reserve space."""
+    """Choose a node for a new group and evict for it.
+
+    Return "" if the `Create` will not reserve space.
+    """
     spec = item.spec
     known = turn.state.groups.get(spec.group)
     if known is not None and not creation.would_write(turn, session, known):
@@ -104,7 +108,7 @@ def _place(turn: Turn, session: SessionId, item: Create, planned: Plan, booked: 
 def enqueue(turn: Turn, command: Command) -> None:
     """Queue a command behind its session's deferred one.
 
-    A repetition is dropped, and a `Cancel` replaces its command.
+    A duplicate is dropped, and a `Cancel` replaces the command with its sequence number.
     """
     waiting = turn.state.deferred[command.session]
     queued = {one.sequence: one for one in waiting.commands}
@@ -118,9 +122,7 @@ def enqueue(turn: Turn, command: Command) -> None:
 
 
 def resumable(turn: Turn) -> Iterator[Deferred]:
-    """Remove and yield the deferrals that have their space or cannot wait any longer, oldest
-    first.
-    """
+    """Remove and yield the deferrals that have their space or must stop waiting, oldest first."""
     state = turn.state
     for session, waiting in tuple(state.deferred.items()):
         short = [node for node, slots in waiting.claims if not _fits(turn, node, slots)]
@@ -132,7 +134,7 @@ def resumable(turn: Turn) -> Iterator[Deferred]:
 
 
 def _fits(turn: Turn, node: NodeName, slots: int) -> bool:
-    """True also if nothing is being freed there, so that waiting would not help."""
+    """Return whether `slots` fit on a node, or nothing is being freed there to wait for."""
     return node not in turn.state.freeing or turn.state.used[node] + slots <= capacity.limit_of(
         turn, node
     )
@@ -147,6 +149,7 @@ def _release(turn: Turn, session: SessionId) -> Deferred:
 
 
 def _protect(turn: Turn, parents: tuple[GroupId, ...], more: int) -> None:
+    """Protect the parents of pending puts from eviction as chain tails (1), or stop (-1)."""
     for parent in parents:
         add(turn.state.extending, parent, more)
         turn.state.unranked[parent] = None

@@ -1,4 +1,7 @@
-"""Create: who writes, who joins, who only pins (rule 3)."""
+"""The `Create` command, which starts a write, joins one, or pins existing data.
+
+See Writes in protocol.md.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +39,10 @@ HOLDKIND_PIN = HoldKind.PIN
 
 
 def create(turn: Turn, session: SessionId, hold: HoldId, body: Create) -> ItemAnswer | Refusal:
-    """Become the writer; or join the writer there is; or pin what exists. The law says which."""
+    """Start a write, join the write in progress, or pin the existing data.
+
+    The transition table decides which of the three applies.
+    """
     spec = body.spec
     refusal = check(turn, session, body)
     if refusal is not None:
@@ -76,7 +82,7 @@ def create(turn: Turn, session: SessionId, hold: HoldId, body: Create) -> ItemAn
 
 
 def check(turn: Turn, session: SessionId, body: Create) -> Refusal | None:
-    """The refusals that do not depend on space or on the group's state."""
+    """Return a refusal that depends neither on space nor on the group's state, or None."""
     spec = body.spec
     refusal = check_spec(turn.config, spec) or (holds.full(turn, session) if body.pin else None)
     if refusal is not None:
@@ -125,7 +131,7 @@ def check(turn: Turn, session: SessionId, body: Create) -> Refusal | None:
 
 
 def would_write(turn: Turn, session: SessionId, group: Group) -> bool:
-    """Would a `Create` of this known group start a new write?"""
+    """Return whether a `Create` of this recorded group would start a new write."""
     return (
         why_not(turn, group, ON_CREATE, NOWHERE, read_off(turn, group, NOWHERE, writer=session))
         is None
@@ -133,8 +139,9 @@ def would_write(turn: Turn, session: SessionId, group: Group) -> bool:
 
 
 def _closes_a_cycle(turn: Turn, spec: Spec) -> bool:
-    """Would the group be its own ancestor? A cycle has no tail, so it would be evicted last for
-    ever.
+    """Return whether a new group would be its own ancestor.
+
+    A cycle has no tail, so its groups would always be evicted last.
     """
     state, ancestor = turn.state, spec.parent
     for _ in range(turn.config.locate_groups_max if spec.group in state.children else 0):
@@ -145,6 +152,7 @@ def _closes_a_cycle(turn: Turn, spec: Spec) -> bool:
 
 
 def _promise(turn: Turn, session: SessionId, body: Create, copy: CopyId, due: int) -> None:
+    """Register a waiter for the copy, if the `Create` asked to be notified when it is readable."""
     if body.promise:
         queries.promise(
             turn, turn.state.sessions[session].client, body.promise, body.spec.group, copy, due
@@ -152,12 +160,13 @@ def _promise(turn: Turn, session: SessionId, body: Create, copy: CopyId, due: in
 
 
 BLOCK_BYTES_MAX: Final = 64 * 2**20
-"""A block travels in one frame."""
+"""The largest block, limited because a block is sent in one frame."""
 
 
 def check_spec(config: DirectoryConfig, spec: Spec) -> Refusal | None:
-    """Is it a group at all? The id must be that of the key, and the blocks those that the key
-    promises.
+    """Refuse a malformed group specification, or return None.
+
+    The group ID must be derived from the key, and the blocks must match the key's block count.
     """
     count = len(spec.sizes)
     if not 1 <= count <= config.group_blocks_max:
@@ -205,7 +214,7 @@ def check_spec(config: DirectoryConfig, spec: Spec) -> Refusal | None:
 def _reserve(
     turn: Turn, session: SessionId, hold: HoldId, body: Create, group: Group, known: Known
 ) -> ItemAnswer | Refusal:
-    """Only room and tenant limits can refuse any more."""
+    """Reserve a copy for a new write. Only capacity and tenant limits can still refuse it."""
     state, config, spec = turn.state, turn.config, body.spec
     slots = spec.slots
     if state.tenants and (early := tenants.pace(turn, body)):
@@ -255,8 +264,9 @@ def _reserve(
 
 
 def begin(turn: Turn, group: Group, spec: Spec, on: On, copy: Copy, known: Known) -> Refusal | None:
-    """Let the group have `copy`, and be what `spec` says: it is written there (CREATE), or was once
-    (FOUND).
+    """Apply a transition that adds `copy` to a group, and set and index the group's `spec`.
+
+    The event is CREATE for a new write, or FOUND for a copy that is adopted after a restore.
     """
     new = evolve(group, spec=spec) if group.created else group
     refusal = happen(turn, new, on, copy, known)
@@ -270,7 +280,7 @@ def begin(turn: Turn, group: Group, spec: Spec, on: On, copy: Copy, known: Known
 
 
 def _choose(turn: Turn, body: Create, slots: int) -> NodeName:
-    """A node that has space now; the one to avoid only if no other has."""
+    """Choose a node that has space now. A node to avoid is chosen only if no other has space."""
     home = placement.NONE if body.node else placement.home_of(turn, body.spec.parent or body.beside)
     found = placement.choose(
         turn,

@@ -1,6 +1,4 @@
-"""`Explain`: reports whether a command would be refused, and by which check, without applying
-it.
-"""
+"""The `Explain` query: a dry run that reports whether a command would be refused, and why."""
 
 from __future__ import annotations
 
@@ -38,13 +36,13 @@ Apply = Callable[[Turn, SessionId, HoldId, Body], ItemAnswer]
 
 
 class _WouldHappen(Exception):
-    """Nothing refuses the command: its first change would come now."""
+    """Raised at a dry run's first change, which shows that the command would be accepted."""
 
 
 class _Trial(Turn):
-    """A turn that ends before its first change.
+    """A step context that stops the step before its first change.
 
-    All checks are asked before that (law 1 of the directory).
+    Every check has run by then, because a refused event changes nothing (REFUSE-1).
     """
 
     def next_revision(self, changes: int = 1) -> int:
@@ -52,13 +50,13 @@ class _Trial(Turn):
 
 
 def explain(turn: Turn, event: Explain, apply: Apply) -> QueryAnswer:
-    """The refusal that the command would get, and each check of its row with what it says now."""
+    """Return the refusal that a command would get, and the result of each of its preconditions."""
     if turn.tenant and event.session and speaks(turn, event.client, event.session) is None:
         return Refused(
             Refusal("Forbidden", "that session belongs to another client", check="own_session"),
             turn.revision,
         )
-    # A refusal may leave notes in them.
+    # Use scratch copies of the soft state that even a refusal may change.
     state = evolve(turn.state, pressure={}, crowding={}, sought={}, counters={})
     state.paced, state.tickets, state.throttled = dict(state.paced), dict(state.tickets), {}
     trial = _Trial(state, turn.config, turn.now, revision=turn.revision, tenant=turn.tenant)
@@ -78,6 +76,7 @@ def explain(turn: Turn, event: Explain, apply: Apply) -> QueryAnswer:
 
 
 def _steps(turn: Turn, body: Body) -> list[str]:
+    """Describe the group's record and the result of each precondition, one per line."""
     on = _EVENTS.get(type(body))
     group_id = (
         body.spec.group if isinstance(body, commands.Create) else getattr(body, "group", None)
@@ -94,7 +93,7 @@ def _steps(turn: Turn, body: Body) -> list[str]:
         _standing(turn, group),
         *_asked(group, on, copy, read_off(turn, group, copy, **_known(turn, group, body))),
     ]
-    # Then it is a Pin.
+    # A `Create` of an existing group acts as a `Pin`.
     if isinstance(body, commands.Create) and any(step.endswith("Exists") for step in steps):
         copy = pinning.readable_copy(turn, group.id, body.node) or NOWHERE
         steps += _asked(group, On.PIN, copy, read_off(turn, group, copy))
@@ -102,7 +101,7 @@ def _steps(turn: Turn, body: Body) -> list[str]:
 
 
 def _asked(group: Group, on: On, copy: Copy, known: Known) -> list[str]:
-    """What each check of the row says."""
+    """Describe the result of each precondition of an event's transition, one per line."""
     row = table.find(group, on, copy)
     if row is None:
         word = table.word_of(group.state, on)
@@ -135,7 +134,7 @@ def _standing(turn: Turn, group: Group) -> str:
 
 
 def _subject(turn: Turn, group: Group, body: Body) -> Copy:
-    """The copy that the command's row would look at."""
+    """Return the copy that the command's transition would affect."""
     copies = turn.state.copies.get(group.id, NO_COPIES)
     if isinstance(body, commands.Pin | commands.DropReplica) and body.copy != NO_COPY:
         return copy_in(copies, body.copy) or NOWHERE
@@ -164,7 +163,7 @@ def _planned(turn: Turn, group: GroupId, target: NodeName) -> Copy:
 
 
 def _known(turn: Turn, group: Group, body: Body) -> dict[str, object]:
-    """What the command itself would tell its row."""
+    """Return the fields of `Facts` that the command's handler would supply."""
     known: dict[str, object] = {}
     slots = group.spec.slots
     if isinstance(body, commands.Create):

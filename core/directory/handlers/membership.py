@@ -1,4 +1,7 @@
-"""Nodes come, renew, lapse, return, drain (rules 7 and 9)."""
+"""Node membership: registration, heartbeats, lease expiry and draining.
+
+See Fencing and "Node leases and rejoining" in protocol.md.
+"""
 
 from __future__ import annotations
 
@@ -21,20 +24,20 @@ from pinfold.core.ids import CopyId, GroupId, NodeName, Peer, Reason, Role, Tier
 from pinfold.core.reports import Heartbeat, Register
 
 ON_RECORD = Peer("")
-"""No address of its own: the one on record."""
+"""A placeholder address that means the node's recorded address."""
 NOBODY = ""
-"""The boot of a node that nobody has been since a backup was restored: whoever registers first is
-it.
+"""The boot of a node that has not registered since a restore.
+
+The first process to register under that name owns it.
 """
 
 
 def register(turn: Turn, event: Register) -> None:
-    """Give the registration its incarnation: the same for the same boot while its lease holds, else
-    a new one.
+    """Register a node, with a new incarnation unless the same boot still holds its lease.
 
-    A name belongs to its boot for as long as the lease holds (rule 9). Afterwards another boot may
-    have it. It must name the incarnation that it replaces, so that a delayed `Register` from a dead
-    boot replaces nobody.
+    A name belongs to its boot until the lease expires. Another boot may then take the name. It must
+    give the incarnation that it replaces, so that a dead boot's delayed `Register` cannot replace a
+    newer registration.
     """
     state, config = turn.state, turn.config
     if (
@@ -51,7 +54,7 @@ def register(turn: Turn, event: Register) -> None:
         _name_cluster(turn, event)
         return
     if event.node in state.lapsing:
-        turn.count("registrations_put_off")  # it asks again
+        turn.count("registrations_put_off")  # the node will retry
         return
     known = state.nodes.get(event.node)
     if known is not None and known.boot == event.boot and known.alive:
@@ -82,7 +85,7 @@ def register(turn: Turn, event: Register) -> None:
     )
     state.nodes[event.node] = record
     state.links[event.node] = Link(0, turn.now, False, event.tiers)
-    state.numbers.pop(event.node, None)  # the node counts orders anew in each incarnation
+    state.numbers.pop(event.node, None)  # order numbers restart in each incarnation
     turn.persist.append((effects.NODES, event.node, record))
     turn.count("registrations")
     if known is not None:
@@ -98,8 +101,10 @@ def register(turn: Turn, event: Register) -> None:
 
 
 def _name_cluster(turn: Turn, event: Register) -> None:
-    """Nobody registers with bytes of another cluster: we would free them, or take them for newer
-    ones of our own (rule 9).
+    """Send this cluster's ID to a node that tried to register without it.
+
+    A node must not register with another cluster's data. The directory would free that data, or
+    mistake it for newer data of its own.
     """
     state = turn.state
     places = (event.node, *event.stores)
@@ -121,8 +126,10 @@ def _name_cluster(turn: Turn, event: Register) -> None:
 
 
 def _note_marks(turn: Turn, event: Register) -> None:
-    """Who registers has seen to its folders: from now on a missing mark means that the disk is
-    away. A directory without records knows by its marks alone who may still have something.
+    """Record that the folders of a registering node and of its stores are marked.
+
+    From now on, a missing mark means that the disk is unavailable. Without persisted records, the
+    marks are the directory's only list of the nodes and stores that may hold data.
     """
     state = turn.state
     own = state.cluster if any(fill.tier > Tier.DRAM for fill in event.tiers) else ""
@@ -137,8 +144,10 @@ def _note_marks(turn: Turn, event: Register) -> None:
 
 
 def _refuse_name(turn: Turn, known: Node, event: Register) -> None:
-    """Say who has the name; while its lease holds, also where that one is, when it was heard, and
-    how long to wait.
+    """Tell a registering node which incarnation holds its name.
+
+    While that lease is valid, also send the holder's address, the time of its last message and the
+    time left.
     """
     meta, lease_ms = turn.state.meta, turn.config.node_lease_ms
     notice = orders.NameTaken(meta.shard, meta.term, event.node, event.boot, known.incarnation)
@@ -156,6 +165,7 @@ def _refuse_name(turn: Turn, known: Node, event: Register) -> None:
 
 
 def _welcome(turn: Turn, node: Node, event: Register) -> None:
+    """Update a node's record from its `Register`, renew its lease and send `Registered`."""
     state, config = turn.state, turn.config
     _note_marks(turn, event)
     told = evolve(
@@ -189,9 +199,9 @@ def _welcome(turn: Turn, node: Node, event: Register) -> None:
 
 
 def heartbeat(turn: Turn, event: Heartbeat) -> None:
-    """Renew the lease of the current incarnation, or end it with its last heartbeat.
+    """Renew the lease of a node's current incarnation, or end the lease on its last heartbeat.
 
-    Any other incarnation is told why it does not count (`refuse_incarnation`).
+    Any other incarnation is rejected with the reason (`refuse_incarnation`).
     """
     if not capacity.are_fills(event.tiers):
         turn.count("refused_heartbeats")
@@ -209,8 +219,8 @@ def heartbeat(turn: Turn, event: Heartbeat) -> None:
     link = state.links.get(node.name) or Link()
     same_term = event.term == meta.term
     seen = event.number if same_term else 0
-    # An order that the node has not taken for a whole repair interval was lost or dropped: an
-    # inventory tells which.
+    # An order that the node has not acknowledged for a whole repair interval was lost or dropped.
+    # Request an inventory to find out which.
     behind = (
         same_term
         and seen < state.numbers.get(node.name, 0)
@@ -228,7 +238,8 @@ def heartbeat(turn: Turn, event: Heartbeat) -> None:
         symptoms=event.symptoms,
         demands=event.demands,
     )
-    for store in event.listing:  # a new scan would make the result of the running one stale
+    # Postpone the next scan of these stores, which would make the running scan's result stale.
+    for store in event.listing:
         note = state.scans.get(store)
         if note is not None and note.node == node.name:
             state.scans[store] = evolve(
@@ -265,9 +276,9 @@ def heartbeat(turn: Turn, event: Heartbeat) -> None:
 def refuse_incarnation(
     turn: Turn, name: NodeName, incarnation: int, address: Peer = ON_RECORD
 ) -> None:
-    """A report of an old incarnation has no effect (FENCE-1).
+    """Reject a message from an old incarnation, which has no effect (FENCE-1).
 
-    Its sender learns why: replaced for good, or only lapsed.
+    The sender gets `FencedOff` if it was replaced, and `RegisterAgain` if its lease only expired.
     """
     state = turn.state
     node = state.nodes.get(name)
@@ -285,7 +296,7 @@ def refuse_incarnation(
 
 
 def is_current(turn: Turn, name: NodeName, incarnation: int) -> Node | None:
-    """The node, if the report is of its living incarnation."""
+    """Return the node if it is alive in this incarnation, and otherwise None."""
     node = turn.state.nodes.get(name)
     if node is None or not node.alive or node.incarnation != incarnation:
         return None
@@ -293,8 +304,9 @@ def is_current(turn: Turn, name: NodeName, incarnation: int) -> Node | None:
 
 
 def lapse(turn: Turn, node: Node) -> None:
-    """The lease is over: what was coming or going leaves the record, the rest is absent, holds stay
-    (rule 9).
+    """End a node's lease, and start marking its copies.
+
+    INCOMING and FREEING copies are removed, all others become absent, and holds remain.
     """
     state = turn.state
     turn.next_revision()
@@ -321,10 +333,10 @@ def lapse(turn: Turn, node: Node) -> None:
 
 
 def lapse_some(turn: Turn, name: NodeName) -> None:
-    """Mark some copies of a lapsed node; the others follow at the next Ticks.
+    """Mark one batch of an expired node's copies as absent or removed. Later ticks mark the rest.
 
-    Until then they are like those of a node that has died and is not missed yet. The node registers
-    again only after that.
+    An unmarked copy is treated like one on a dead node whose failure is not yet detected. The node
+    cannot register again until all are marked.
     """
     state, config = turn.state, turn.config
     here = state.copies_at.get(name, {})
@@ -340,7 +352,7 @@ def lapse_some(turn: Turn, name: NodeName) -> None:
 
 
 def still_lapsing(state: DirectoryState) -> dict[NodeName, int]:
-    """At a start: the nodes that the last term had not done with."""
+    """Return the expired nodes whose copies the previous term did not finish marking."""
     found = {}
     for node in state.nodes.values():
         here = state.copies_at.get(node.name, {})
@@ -370,9 +382,9 @@ def _lapse_copy(turn: Turn, copy_id: CopyId, group_id: GroupId, limit_ms: int) -
 
 
 def _end_spill(turn: Turn, group: Group) -> None:
-    """Abort a lapsed node's move to a store: nobody else makes that object.
+    """Abort an expired node's move to a shared store, because no other node writes that object.
 
-    The store's steward frees what is there.
+    The store's steward frees any data that was written.
     """
     target = copy_in(turn.state.copies[group.id], group.target)
     if target is not None and target.store:
@@ -380,9 +392,9 @@ def _end_spill(turn: Turn, group: Group) -> None:
 
 
 def forget(turn: Turn, name: NodeName) -> None:
-    """Take a node that is away and holds nothing out of the records.
+    """Delete the records of an unreachable node that holds no copies.
 
-    Whoever comes under its name is a new one.
+    A node that later registers under the same name counts as new.
     """
     state = turn.state
     turn.next_revision()
@@ -398,7 +410,7 @@ def forget(turn: Turn, name: NodeName) -> None:
 
 
 def drain(turn: Turn, body: Drain) -> ItemAnswer | Refusal:
-    """Mark a node for emptying (or not); housekeeping moves what is there."""
+    """Start or stop draining a node. Background work then moves its copies."""
     state = turn.state
     if turn.tenant:
         return Refusal("Forbidden", "a tenant's key cannot drain a node", check="all_tenants")

@@ -1,4 +1,7 @@
-"""Pin and Ref: holds that keep a copy or a group, and the routes that readers go by (rule 5)."""
+"""The `Pin`, `PinPrefix` and `Ref` commands, and the choice of a route for readers.
+
+See Holds and Reads in protocol.md.
+"""
 
 from __future__ import annotations
 
@@ -36,11 +39,11 @@ from pinfold.core.prng import splitmix64
 HOLDKIND_PIN = HoldKind.PIN
 ON_PIN = On.PIN
 CAN_BE_READ: Final = Known(0, readable=1)
-"""All that the law asks about a pin on a readable copy, besides the record."""
+"""The only facts that the transition table needs to check a pin on a readable copy."""
 
 
 def route(turn: Turn, group: Group, copy: Copy) -> Route:
-    """The hint that a reader needs. If the group is at rest, the next readers find it."""
+    """Build a reader's route to a copy and its replicas. A settled group's route is cached."""
     if group.id not in turn.state.unsettled:
         indexes.enter_route(turn.state, group, turn.state.copies[group.id])
     state = turn.state
@@ -48,7 +51,8 @@ def route(turn: Turn, group: Group, copy: Copy) -> Route:
     for other in state.copies[group.id] if not copy.store else ():
         if other.id != copy.id and is_readable(other) and not other.store:
             tier = state.hints.get(other.id, other.tier)
-            # A lookup prefetches only `copy`.
+            # Offer a replica on SSD only if the group is hot, because a lookup prefetches only
+            # `copy`.
             if tier <= Tier.DRAM or read_rates.rate(state, group.id) >= read_rates.ONCE_A_SECOND:
                 found.replicas += (
                     Replica(other.id, other.node, state.nodes[other.node].address, tier),
@@ -57,8 +61,10 @@ def route(turn: Turn, group: Group, copy: Copy) -> Route:
 
 
 def best(readable: list[Copy], near: NodeName) -> Copy:
-    """The copy to read: at `near` if there is one, else the authoritative one, else the lowest id.
-    Nodes before stores.
+    """Return the best copy to read.
+
+    Prefer a copy at `near`, then nodes to shared stores, then the authoritative copy, then the
+    lowest ID.
     """
     first = readable[0]
     if len(readable) == 1:
@@ -70,6 +76,7 @@ def best(readable: list[Copy], near: NodeName) -> Copy:
 
 
 def readable_copy(turn: Turn, group: GroupId, near: NodeName) -> Copy | None:
+    """Return the copy that a reader should use, or None if the group has no readable copy."""
     copies = turn.state.copies.get(group, NO_COPIES)
     if len(copies) == 1 and is_readable(copies[0]):
         return copies[0]
@@ -80,7 +87,8 @@ def readable_copy(turn: Turn, group: GroupId, near: NodeName) -> Copy | None:
         and near not in nodes
         and read_rates.rate(turn.state, group, read_rates.SERVED) >= read_rates.ONCE_A_SECOND
     ):
-        # A pinned read cannot choose its copy.
+        # Spread the pins of a hot group over its nodes, because a pinned read cannot choose its
+        # copy.
         near = nodes[splitmix64(turn.now + turn.revision) % len(nodes)]
     return best(readable, near) if readable else None
 
@@ -98,7 +106,8 @@ def pin(turn: Turn, session: SessionId, hold: HoldId, body: Pin) -> ItemAnswer |
         _take(turn, hold, group.id, found.copy, body.request)
         return Pinned(group.id, found, hold, turn.revision)
     near = readable_copy(turn, group.id, body.near)
-    if near is None and group.state is not State.WRITING:  # else its reader may wait, and ask again
+    # A WRITING group is not a miss, because the reader may wait and retry.
+    if near is None and group.state is not State.WRITING:
         turn.count("pins_missed")
     wanted = (
         near
@@ -116,9 +125,9 @@ def pin(turn: Turn, session: SessionId, hold: HoldId, body: Pin) -> ItemAnswer |
 
 
 def _without_move(turn: Turn, group: Group) -> Group:
-    """The group with its live move cancelled, if its source can be read.
+    """Cancel a group's move if its source is readable, and return the updated group.
 
-    Called when nothing can refuse any more (REFUSE-1).
+    Call this only when nothing can refuse the command anymore (REFUSE-1).
     """
     if group.state in MOVING and group.source != NO_COPY:
         source = copy_in(turn.state.copies[group.id], group.source)
@@ -130,7 +139,7 @@ def _without_move(turn: Turn, group: Group) -> Group:
 def pin_copy(
     turn: Turn, hold: HoldId, group: Group, copy: Copy, k: Known, request: str
 ) -> Refusal | None:
-    """Take a PIN on one copy, if the law allows."""
+    """Pin one copy if the transition table allows it, or else return the refusal."""
     refusal = why_not(turn, group, ON_PIN, copy, k)
     if refusal is None:
         _take(turn, hold, group.id, copy.id, request)
@@ -146,9 +155,10 @@ def _take(turn: Turn, hold: HoldId, group: GroupId, copy: CopyId, request: str) 
 def pin_prefix(
     turn: Turn, session: SessionId, first: HoldId, body: PinPrefix
 ) -> ItemAnswer | Refusal:
-    """Pin the longest run of readable groups from the front, or each one that can be pinned; hold
-    ordinals rise from `first`. A limit on holds cuts the run short. If not even one hold fits, the
-    command is refused, so that nobody takes "full" for "not there".
+    """Pin the longest readable prefix or, without `prefix`, every group that can be pinned.
+
+    Hold ordinals increase from `first_hold`. The session's hold limit shortens the result. If no
+    hold fits, the command is refused, so that the client does not mistake the limit for a miss.
     """
     limit = turn.config.locate_groups_max
     if len(body.groups) > limit:
@@ -178,9 +188,7 @@ def pin_prefix(
 def note_lookup(
     turn: Turn, groups: tuple[GroupId, ...], routes: list[Route], near: NodeName, *, chain: bool
 ) -> None:
-    """Record the use of what a lookup of `groups` has found, and prefetch the usable prefix of a
-    chain.
-    """
+    """Record a use of the groups that a lookup found, and prefetch the usable prefix of a chain."""
     if chain:
         usable = next(
             (at for at, found in enumerate(routes) if found.group != groups[at]), len(routes)
@@ -192,7 +200,7 @@ def note_lookup(
 
 
 def _route_to(turn: Turn, group_id: GroupId, near: NodeName) -> Route | str:
-    """The route to a copy that can be pinned, or why there is none."""
+    """Return the route to a copy that can be pinned, or the refusal reason if there is none."""
     group = turn.group(group_id)
     if group is None:
         return "UnknownGroup"

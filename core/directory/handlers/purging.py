@@ -1,13 +1,14 @@
-"""Purge: all groups of a tenant, or of one of its models or revisions, go to the last byte.
+"""Purges, which delete all data of a tenant, a model or a model revision.
 
-    closing    a pass over all groups gives each of them up; meanwhile nobody begins a new one
-    going      all have been given up. `last` is the revision at which that was so: a copy with no
-               later id is old
-    gone       no old copy is listed any more, and each node is there, and has nothing that is in no
-               record, as each store
+A purge has three phases:
 
-The record stays, until another purge needs its place: a directory that later takes in what nodes
-have frees what is old.
+1. A pass over all groups evicts the matching ones. Meanwhile, a matching `Create` is refused.
+2. The current revision is recorded as `last`. A matching copy whose ID is not later is *purged*.
+3. The purge is complete (`gone`) once no purged copy is recorded, every node is alive, and no node
+   or shared store has unrecorded copies.
+
+The record stays until another purge needs its place, so that a directory that later adopts the
+nodes' data frees the purged copies.
 """
 
 from __future__ import annotations
@@ -33,18 +34,17 @@ from pinfold.core.selection import matches, models_of, revisions_of
 
 START: Final = GroupId(b"")
 LOOK: Final = 16
-"""So many times `housekeeping_items` groups are looked at in one Tick, by all passes: nearly all
-are somebody else's.
+"""Groups that all purges together examine per `Tick`, in multiples of `housekeeping_items`.
+
+The batch can be large, because nearly all groups do not match.
 """
 
 OF_TENANT: Final = 16
-"""So many purges of models a tenant may have going on, so that there is room for those of
-others.
-"""
+"""Maximum concurrent model purges of one tenant, so that other tenants can still purge."""
 
 
 def name_of(tenant: str, model: str, revision: str = "") -> str:
-    """Short, however long these are: it is a key in the store."""
+    """Return the ID of a purge: a hash, so that it is short enough for a metadata store key."""
     selection = (tenant, model, revision) if revision else (tenant, model)
     return blake2b(
         ascii(selection).encode("ascii"), digest_size=16, person=b"pinfold-purge-1"
@@ -99,7 +99,7 @@ def _put(turn: Turn, name: str, purged: Purged) -> None:
 
 
 def _of(state: DirectoryState, spec: Spec) -> list[Purged]:
-    """Those that are about this group."""
+    """Return the purges that match a group."""
     if not state.purges:
         return []
     names = [
@@ -111,17 +111,17 @@ def _of(state: DirectoryState, spec: Spec) -> list[Purged]:
 
 
 def is_closed(state: DirectoryState, spec: Spec) -> bool:
-    """May nobody begin such a group now?"""
+    """Return whether a purge in its first pass forbids creating this group."""
     return any(not purged.last for purged in _of(state, spec))
 
 
 def is_old(state: DirectoryState, spec: Spec, revision: int) -> bool:
-    """Was a copy with this revision in its id of a group that was purged?"""
+    """Return whether a purge covers the copy of this group whose ID has `revision`."""
     return any(not purged.last or revision <= purged.last for purged in _of(state, spec))
 
 
 def go_on(turn: Turn, begins: bool) -> None:
-    """A bite of each pass. `begins`: new ones may begin."""
+    """Advance each purge's pass by one batch. A new pass starts only if `may_start` is set."""
     state = turn.state
     bite = max(1, LOOK * turn.config.housekeeping_items // max(1, len(state.passes)))
     for name, (after, before) in tuple(state.passes.items()):
@@ -139,9 +139,9 @@ def go_on(turn: Turn, begins: bool) -> None:
 
 
 def _give_up(turn: Turn, group: Group, purged: Purged) -> bool:
-    """Evict a group, or let it leave as soon as nobody writes or holds it.
+    """Evict a group that matches a purge, or defer the eviction until its write and holds end.
 
-    Is there anything old of it?
+    Return whether the group still has a purged copy.
     """
     if group.spec.key.tenant != purged.tenant or not matches(
         group.spec, purged.model, purged.revision
@@ -157,6 +157,10 @@ def _give_up(turn: Turn, group: Group, purged: Purged) -> bool:
 
 
 def _pass_ends(turn: Turn, name: str, found: bool) -> None:
+    """End a purge's pass over all groups.
+
+    The first pass records `last`. A later one completes the purge if no purged copy can remain.
+    """
     state = turn.state
     purged = state.purges[name]
     if not purged.last:
@@ -169,14 +173,14 @@ def _pass_ends(turn: Turn, name: str, found: bool) -> None:
     ):
         return
     elif not [store for store in turn.config.stores if not _is_tidy(turn, store.name, purged.last)]:
-        # All are scanned at once.
+        # The list above is built in full, so that all stores are scanned at the same time.
         del state.passes[name]
         _put(turn, name, evolve(purged, gone=True))
         turn.emptied.append(NodeName(name))
 
 
 def obstacle(state: DirectoryState) -> str:
-    """What purges in progress wait for."""
+    """Describe what the running purges are waiting for."""
     places = [
         name for name, node in state.nodes.items() if not (node.retired or has_told(state, node))
     ]
@@ -191,15 +195,19 @@ def obstacle(state: DirectoryState) -> str:
 
 
 def has_told(state: DirectoryState, node: Node) -> bool:
-    """Is the node there, with nothing that is in no record? One that was away may have old copies
-    that the records have lost.
+    """Return whether a node is alive and has reported an inventory without unrecorded copies.
+
+    A node that was unreachable may have purged copies that are no longer recorded.
     """
     link = state.links.get(node.name)
     return node.alive and link is not None and link.ready and not link.strange
 
 
 def _is_tidy(turn: Turn, store: NodeName, since: int) -> bool:
-    """Has the store nothing that is in no record? If that is not known, it is scanned at once."""
+    """Return whether a scan since revision `since` found no unrecorded objects in a store.
+
+    If no scan has, make the next scan due immediately.
+    """
     state = turn.state
     note = state.scans.get(store)
     if state.tidy.get(store, 0) >= since or (note is None and store not in state.marks):
@@ -210,10 +218,10 @@ def _is_tidy(turn: Turn, store: NodeName, since: int) -> bool:
 
 
 def _awaits(state: DirectoryState) -> bool:
-    """After a restore: has a node or store yet to tell what it has?"""
+    """Return whether any node or store has yet to report its contents after a restore."""
     return any(is_awaited(state, place) for place in state.marks if place != OWN)
 
 
 def still_going(state: DirectoryState) -> dict[str, tuple[GroupId, bool]]:
-    """At a start: the passes that have to begin again."""
+    """Return a new pass for each incomplete purge, at the start of a term."""
     return {name: (START, False) for name, purged in state.purges.items() if not purged.gone}

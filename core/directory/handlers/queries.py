@@ -1,4 +1,4 @@
-"""What is asked and changes nothing: Locate, Describe, List, Status and Await."""
+"""Read-only queries: `Locate`, `Describe`, `ListGroups`, `Status` and `Await`."""
 
 from __future__ import annotations
 
@@ -37,9 +37,9 @@ from pinfold.core.selection import matches
 
 
 def locate(turn: Turn, event: Locate) -> QueryAnswer:
-    """The longest readable run, or each readable group of those asked for.
+    """Return routes for the longest readable prefix, or for every readable group in the query.
 
-    Notes the use unless `touch` is off.
+    The lookup counts as a use of those groups unless `touch` is off.
     """
     if len(event.groups) > turn.config.locate_groups_max:
         return Refused(
@@ -120,9 +120,10 @@ def _copy_line(turn: Turn, copy: Copy) -> CopyLine:
 
 
 def list_groups(turn: Turn, event: ListGroups) -> QueryAnswer:
-    """A page in id order.
+    """Return one page of groups, in ID order.
 
-    A page looks at a bounded number of groups: with filters it may be short though there is more.
+    A page examines a bounded number of groups, so a filtered page may be short even though more
+    groups match.
     """
     state, config = turn.state, turn.config
     if not 1 <= event.limit <= config.list_max:
@@ -145,8 +146,9 @@ def list_groups(turn: Turn, event: ListGroups) -> QueryAnswer:
 
 
 def _candidates(turn: Turn, event: ListGroups) -> Iterator[GroupId]:
-    """The ids after `event.after`, in order: those that an index names if they are few, else all
-    that there are.
+    """Return the group IDs after `event.after` that may match the filters, in order.
+
+    Use the index for a filter if it lists few groups, and otherwise all group IDs.
     """
     state = turn.state
     for wanted, there in (
@@ -268,11 +270,11 @@ def _store_line(turn: Turn, name: NodeName) -> NodeLine:
 
 
 WANTS = ("readable", "settled", "gone", "drained", "purged")
-OF_PLACES = ("drained", "purged")  # what is named in `node`
+OF_PLACES = ("drained", "purged")  # conditions whose subject is in the `node` field
 
 
 def await_(turn: Turn, event: Await) -> None:
-    """Answer at once if it has happened; else wait, at most `timeout_ms` and `wait_ms_max`."""
+    """Respond now if the condition holds, or else wait up to `timeout_ms` and `wait_ms_max`."""
     state, config = turn.state, turn.config
     refusal = validation.too_long(config, event)
     if event.want not in WANTS:
@@ -310,9 +312,9 @@ def await_(turn: Turn, event: Await) -> None:
 
 
 def promise(turn: Turn, client: Peer, token: str, group: GroupId, copy: CopyId, due: int) -> None:
-    """Tell the caller of a `Create` when the copy is readable, without being asked.
+    """Register a waiter that notifies the sender of a `Create` when the copy is readable.
 
-    A hint: whoever hears nothing asks.
+    The notification is best effort. A client that receives none sends an `Await`.
     """
     if len(turn.state.waiters) < turn.config.waiters_max:
         _wait(turn, Waiter(client, token, "readable", group, copy, NodeName(""), due))
@@ -329,14 +331,14 @@ def _wait(turn: Turn, waiter: Waiter) -> None:
 
 
 def _leave(state: DirectoryState, key: tuple[str, str]) -> None:
-    """Nobody waits under this token any more."""
+    """Remove the waiter with this client and token, if there is one."""
     waiter = state.waiters.pop(key, None)
     if waiter is not None:
         drop_from(state.awaited, waiter.node if waiter.want in OF_PLACES else waiter.group, key)
 
 
 def _outcome(turn: Turn, waiter: Waiter) -> str:
-    """How the wait has ended, or "" while it goes on."""
+    """Return the outcome of a wait, or "" while it must continue."""
     state = turn.state
     if waiter.want == "drained":
         return "" if waiter.node in state.nodes and state.copies_at.get(waiter.node) else "drained"
@@ -360,8 +362,10 @@ def _outcome(turn: Turn, waiter: Waiter) -> str:
 
 
 def _of_copy(copy: Copy | None) -> str:
-    """A caller that named a copy is told about that copy: the group may be readable as one that
-    somebody else has written.
+    """Return the outcome of a wait for one specific copy, or "" while it must continue.
+
+    The group's state is not enough, because the group may be readable through another client's
+    write.
     """
     if copy is None or copy.role is Role.RETIRING or copy.role is Role.FREEING:
         return "gone"
@@ -381,9 +385,7 @@ def _tell(turn: Turn, waiter: Waiter, outcome: str) -> None:
 
 
 def look(turn: Turn) -> None:
-    """After a step: answer the waiters of the groups that it touched, and of the places that it
-    emptied.
-    """
+    """Respond to the waiters whose group, drain or purge reached its outcome in this step."""
     state = turn.state
     places: list[GroupId | NodeName] = [*turn.touched, *turn.emptied]
     for key in [key for place in places for key in state.awaited.get(place, ())]:

@@ -1,4 +1,7 @@
-"""Sessions and exactly-once: a command's number is looked at here before its body is (rule 1)."""
+"""Sessions and exactly-once commands: a sequence number is checked here before the body runs.
+
+See "Exactly-once, ordered commands" in protocol.md.
+"""
 
 from __future__ import annotations
 
@@ -26,14 +29,15 @@ from pinfold.core.ids import Peer, Reason, SessionId, session_id, shard_of_sessi
 
 
 def told(turn: Turn, client: Peer, token: str, answer: QueryAnswer) -> None:
-    """Answer a query or session call."""
+    """Send the response to a query or a session request."""
     meta = turn.state.meta
     turn.reply.append(Reply(client, Told(meta.shard, meta.term, turn.revision, token, answer)))
 
 
 def open_session(turn: Turn, event: OpenSession) -> None:
-    """A new token opens a new session. Under a name it ends the older ones, unless it joins
-    them.
+    """Open a session for a new token, or renew the session that the token already opened.
+
+    A named session ends the older sessions of that name, unless it joins them.
     """
     state = turn.state
     known = state.tokens.get(event.client, {}).get(event.token)
@@ -50,7 +54,8 @@ def open_session(turn: Turn, event: OpenSession) -> None:
         told(turn, event.client, event.token, SessionTaken(max(others)))
         return
     if event.name in state.released:
-        holds.release_some(turn, event.name)  # what ended with the name does not come back with it
+        # A new session does not inherit the holds of ended ones.
+        holds.release_some(turn, event.name)
     number = session_id(state.meta.shard, turn.next_revision())
     session = Session(number, event.name, event.client, event.token, event.lease_ms)
     enter(state, session, 0, 1)
@@ -62,8 +67,9 @@ def open_session(turn: Turn, event: OpenSession) -> None:
 
 
 def _opened(turn: Turn, session: Session) -> None:
-    """Tell of the holds that it has to give back: not of those whose taker lives, and will do so
-    itself.
+    """Send `SessionOpened` with the holds that the session must release.
+
+    Holds that another live session took are omitted, because that session releases them itself.
     """
     turn.wake(turn.now + session.lease_ms)
     state = turn.state
@@ -76,7 +82,7 @@ def _opened(turn: Turn, session: Session) -> None:
 
 
 def enter(state: DirectoryState, session: Session, applied: int, low: int) -> None:
-    """Put a session into the tables (a new one, or one that was loaded)."""
+    """Add a new or loaded session to the tables."""
     state.sessions[session.id] = session
     state.tokens.setdefault(session.client, {})[session.token] = session.id
     if session.name:
@@ -116,15 +122,15 @@ def _refuse_open(turn: Turn, event: OpenSession, others: int) -> Refusal | None:
 
 
 def speaks(turn: Turn, client: Peer, number: SessionId) -> Session | None:
-    """The session, if it is there and the client's own."""
+    """Return the session if it exists and belongs to `client`, and otherwise None."""
     session = turn.state.sessions.get(number)
     return session if session is not None and session.client == client else None
 
 
 def _silence(turn: Turn, number: SessionId) -> Refusal:
-    """Why nobody speaks in this session here.
+    """Return the refusal for a request in a session that the client does not have on this shard.
 
-    Only the shard that opened it knows whether it has ended.
+    Only the shard that opened a session knows whether it has ended.
     """
     if shard_of_session(number) != turn.state.meta.shard:
         return Refusal(
@@ -150,9 +156,10 @@ def keep_alive(turn: Turn, event: KeepAlive) -> None:
 
 
 def close_session(turn: Turn, event: CloseSession) -> None:
-    """Idempotent: a session that is not there is closed.
+    """Close a session. Closing an unknown session succeeds, so the request is idempotent.
 
-    Others of its name go on, and keep what they took, or lose that too.
+    Other sessions of the same name continue. They keep the holds that they took, unless
+    `everything` is set.
     """
     session = speaks(turn, event.client, event.session)
     if session is None and _silence(turn, event.session).reason == "WrongShard":
@@ -169,9 +176,10 @@ def close_session(turn: Turn, event: CloseSession) -> None:
 
 
 def end_session(turn: Turn, number: SessionId) -> int:
-    """Close, replace or expire: its answers go, and what it was writing is given up (rule 3).
+    """End a closed, replaced or expired session, and return the number of holds released.
 
-    So do its holds, unless its name has other sessions. Returns the holds released.
+    The stored responses are deleted and the writes abort. The holds are released unless the name
+    has other sessions.
     """
     state = turn.state
     turn.next_revision()
@@ -203,9 +211,10 @@ def end_session(turn: Turn, number: SessionId) -> int:
 
 
 def admit(turn: Turn, command: Command) -> Refusal | Answered | None:
-    """None: apply the body now.
+    """Check a command's session and sequence number, and return None if the body should be applied.
 
-    An `Answered` is replayed; a refusal uses no number up. A live session is always renewed.
+    A duplicate gets its stored response. A refusal does not consume the sequence number. A live
+    session is renewed in every case.
     """
     state = turn.state
     number = command.session
@@ -223,8 +232,8 @@ def admit(turn: Turn, command: Command) -> Refusal | Answered | None:
                 check="acknowledged",
             )
         return stored
-    # A lower `low` than one already heard is no contradiction: a repeated earlier number may carry
-    # the newer one.
+    # A `low` below one that was already received is valid, because a resent earlier command may
+    # have carried the newer value.
     if not 1 <= command.low <= sequence:
         return Refusal(
             "BadRequest", f"low is {command.low}: not between 1 and number {sequence}", check="low"
@@ -247,7 +256,7 @@ def admit(turn: Turn, command: Command) -> Refusal | Answered | None:
 
 
 def record(turn: Turn, command: Command, answered: Answered) -> None:
-    """Store the answer in the commit of its effect, and drop the answers that the caller has."""
+    """Store a response in the commit of its effect, and drop those that the client acknowledged."""
     state, persist = turn.state, turn.persist
     number, sequence = key = (command.session, command.sequence)
     _, low = state.progress[number]

@@ -1,5 +1,6 @@
-"""Length limits for callers' text, which the directory keeps in records, holds, waiters and stored
-refusals (rule 13).
+"""Length limits for text from clients (see Limits in protocol.md).
+
+The directory keeps such text in records, holds, waiters and stored refusals.
 """
 
 from __future__ import annotations
@@ -27,9 +28,9 @@ def _text_fields(kind: Any) -> tuple[str, ...]:
 
 
 def too_long(config: DirectoryConfig, message: Any) -> Refusal | None:
-    """Check every text field of a command or query.
+    """Refuse a command or query with an overlong text field, or return None.
 
-    `creating.check_spec` and `purging.purge` check the names of a key.
+    `creation.check_spec` and `purging.handle_purge` check the names in a cache key.
     """
     limit = config.key_chars_max
     for name in _text_fields(message.__class__):
