@@ -1,8 +1,7 @@
-"""Relieves a node that serves too many reads: its hottest chains gain replicas, and lesser ones
-move to other nodes.
+"""Load balancing for reads: a busy node's hottest chains gain replicas, and cooler ones move.
 
-A round plans tasks from the rates of `heat.py`, and ticks start them in batches. Each task is an
-ordinary transition, which the table may refuse.
+Each round plans tasks from the rates in `read_rates.py`, and ticks start them in batches. Each task
+is an ordinary transition, which the transition table may refuse.
 """
 
 from __future__ import annotations
@@ -32,23 +31,25 @@ from pinfold.core.ids import (
 )
 
 AUTOMATIC: Final = 1
-"""The ordinal in the copy ID of an automatic replica. It distinguishes them from requested ones,
-also after a restart.
+"""The ordinal in the copy ID of an automatic replica.
+
+It distinguishes such replicas from requested ones, even after a restart.
 """
 GROUPS_MAX: Final = 4_096
-"""Groups that may have automatic replicas."""
+"""Maximum number of groups with automatic replicas."""
 BUDGET_SHARE: Final = 10
-"""Automatic replicas take at most the nodes' capacity, and a tenant's quota, divided by this."""
+"""Automatic replicas use at most one part in this many of node capacity and of a tenant's quota."""
 PARALLEL: Final = 8
 ROUND, COOLING = 2, 15
-"""In repair intervals: the time between rounds, and how long a group must be cool to lose its
-replicas.
+"""The time between rounds, and how long a group must be cool before it loses its replicas.
+
+Both are in repair intervals.
 """
 REPLICATE, MOVE, DROP, RUNNING = range(4)
 
 
 def recover(state: DirectoryState) -> None:
-    """At the start of a term, find the automatic replicas."""
+    """Rebuild the table of groups with automatic replicas at the start of a term."""
     groups = [group for copy, group in state.group_of.items() if copy.ordinal == AUTOMATIC]
     state.hot = {
         group: Hot(0, state.meta.clock_ms, sum([one.slots for one in replicas_of(state, group)]))
@@ -57,7 +58,7 @@ def recover(state: DirectoryState) -> None:
 
 
 def replicas_of(state: DirectoryState, group: GroupId) -> list[Copy]:
-    """A group's automatic replicas, finished or not."""
+    """Return a group's automatic replicas, including unfinished ones."""
     return [
         copy
         for copy in state.copies.get(group, ())
@@ -66,7 +67,7 @@ def replicas_of(state: DirectoryState, group: GroupId) -> list[Copy]:
 
 
 def advance(turn: Turn) -> None:
-    """On a tick: start planned tasks, or plan the next round."""
+    """Start planned balancing tasks or, if none remain, plan the next round when it is due."""
     state = turn.state
     if state.balancing:
         _run(turn)
@@ -77,9 +78,9 @@ def advance(turn: Turn) -> None:
 
 
 def _cool(turn: Turn) -> None:
-    """Visit a batch of replicated groups.
+    """Visit a batch of hot groups, and plan to drop the replicas of those that have stayed cool.
 
-    One is cool below an eighth of the rate that earned its last replica.
+    A group is cool below an eighth of the read rate that triggered its last replica.
     """
     state = turn.state
     for group in list(islice(state.hot, read_rates.TRACKED)):
@@ -96,7 +97,7 @@ def _cool(turn: Turn) -> None:
 
 
 def _plan(turn: Turn) -> None:
-    """Choose chains until the busiest node is expected within a quarter of the mean load."""
+    """Plan replicas and moves until an overloaded node is expected within 25% of the mean load."""
     state, busy = turn.state, read_rates.busy_load(turn)
     nodes = [node for node in state.nodes.values() if node.alive and not node.draining]
     loads = {
@@ -106,7 +107,8 @@ def _plan(turn: Turn) -> None:
     overloaded = [name for name, load in loads.items() if 0 < busy <= load and 4 * load > 5 * mean]
     if not overloaded:
         return
-    # A node that could not be relieved must not starve the others.
+    # Take the least recently balanced node, so that one that stays overloaded cannot starve the
+    # others.
     source = max(overloaded, key=lambda name: (-state.balanced_at.get(name, 0), loads[name]))
     state.balanced_at[source] = turn.now
     cut_off, share = health.cut_off_from(state, source), max(mean // 2, busy // 4)
@@ -142,7 +144,9 @@ def _plan(turn: Turn) -> None:
 
 
 def _is_movable(state: DirectoryState, group: GroupId, source: NodeName) -> bool:
-    """A group stays if it is pinned, replicated, in device memory, or mostly read through shared
+    """Return whether balancing may move a group off the node `source`.
+
+    A group stays if it is pinned, replicated, in device memory, or mostly read through shared
     memory.
     """
     copy, *others = state.copies[group]
@@ -163,9 +167,9 @@ def _plan_replicas(
     loads: dict[NodeName, int],
     budget: int,
 ) -> int:
-    """Plan up to `copies` of each group, one node at a time, and update the expected `loads`.
+    """Plan up to `copies` copies of each group in a chain, and return the remaining budget.
 
-    Returns the remaining budget.
+    Replicas are planned one node at a time, and the expected `loads` are updated.
     """
     state = turn.state
     holders = {
@@ -186,7 +190,7 @@ def _plan_replicas(
 
 
 def _run(turn: Turn) -> None:
-    """Start a batch of tasks in order, with at most `PARALLEL` transfers in flight."""
+    """Start a batch of tasks in order, with at most `TRANSFERS_MAX` transfers in flight."""
     state, running = turn.state, 0
     for (group, node), task in list(
         islice(state.balancing.items(), turn.config.housekeeping_items)
@@ -200,14 +204,18 @@ def _run(turn: Turn) -> None:
             running += 1
         else:
             del state.balancing[group, node]
-            # The rates need time to follow.
+            # Delay the next round until the read rates reflect this change.
             state.balance_at = turn.now + 2 * ROUND * turn.config.repair_ms
-    if turn.now > state.balance_at + turn.config.move_ms:  # the first task has waited too long
+    # The first task has waited too long, so discard the plan.
+    if turn.now > state.balance_at + turn.config.move_ms:
         state.balancing.clear()
 
 
 def _start(turn: Turn, group: GroupId, target: NodeName, task: int) -> bool:
-    """Start a transfer if it is still possible. False: it waits for space, or for a pin to end."""
+    """Start a planned move or replica, if it is still possible.
+
+    Return False if the task must wait for space or for a pin to end.
+    """
     state = turn.state
     if not any(map(is_readable, state.copies.get(group, ()))) or migration.already_there(
         turn, state.groups[group], target
@@ -243,7 +251,7 @@ def _start(turn: Turn, group: GroupId, target: NodeName, task: int) -> bool:
 
 
 def _drop(turn: Turn, group: GroupId, node: NodeName) -> None:
-    """Drop a cool replica, unless it is pinned or stands in for an unreachable owner."""
+    """Drop a cool replica, unless it is pinned or the group's owner is unreachable."""
     state = turn.state
     has_owner = any(
         copy.role is AUTHORITATIVE and not copy.absent for copy in state.copies.get(group, ())

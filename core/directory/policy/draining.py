@@ -1,6 +1,6 @@
-"""Drains a node (rule 14).
+"""Draining of a node, one batch of copies per `Tick`.
 
-In a full cluster, the least valuable groups of any node are evicted for the rest.
+In a full cluster, the least valuable groups of any node are evicted to free space for the rest.
 """
 
 from __future__ import annotations
@@ -18,8 +18,10 @@ from pinfold.core.ids import AUTHORITATIVE, REPLICA, Cause, NodeName, Reason
 
 
 def has_work(state: DirectoryState, config: DirectoryConfig, node: Node) -> bool:
-    """Can more begin now: are there moves to spare, and copies that were not visited since the last
-    change?
+    """Return whether a drain can start more work now.
+
+    The node must be below its limit of concurrent moves, and have copies that were not visited
+    since the last change.
     """
     there = len(state.copies_at.get(node.name, ())) if node.draining and node.alive else 0
     return (
@@ -29,7 +31,10 @@ def has_work(state: DirectoryState, config: DirectoryConfig, node: Node) -> bool
 
 
 def drain(turn: Turn, node: Node) -> None:
-    """Visit a batch of copies, oldest first, so that the chunks of a chain follow their parents."""
+    """Move or drop a batch of a draining node's copies.
+
+    The oldest come first, so that the chunks of a chain follow their parents.
+    """
     state, config = turn.state, turn.config
     here = state.copies_at.get(node.name, {})
     first = turn.revision
@@ -44,7 +49,7 @@ def drain(turn: Turn, node: Node) -> None:
         if copy is None:
             continue
         if copy.role is REPLICA and not copy.absent:
-            # The last readable copy serves until its owner is back, or until it is the owner.
+            # Keep the last readable copy until the owner returns or this copy is promoted.
             if any(is_readable(other) for other in copies if other is not copy):
                 happen(turn, group, On.DROP_REPLICA, copy, read_off(turn, group, copy))
         elif (
@@ -62,9 +67,10 @@ def drain(turn: Turn, node: Node) -> None:
 def _targets(
     turn: Turn, node: Node, slots: int, home: NodeName = placement.NONE
 ) -> tuple[NodeName, list[NodeName]]:
-    """The node and the stores that can take a group.
+    """Return the node ("" for none) and the shared stores that can receive a drained group.
 
-    If none is reachable, the others are retried: a cut must not lose data.
+    If none is reachable, unreachable ones are retried, because a network partition must not lose
+    data.
     """
     stores = capacity.stores_with_room(turn, node, slots)
     working = [store for store in stores if not health.store_fails(turn.state, node.name, store)]
@@ -79,8 +85,9 @@ def _targets(
 
 
 def _evict_instead(turn: Turn, group: Group, node: Node) -> bool:
-    """Evict the draining node's least valuable group, if moving `group` would displace a more
-    valuable one.
+    """Evict a draining node's least valuable group, if moving `group` would displace a better one.
+
+    Return whether a copy was evicted.
     """
     slots = group.spec.slots
     target, stores = _targets(turn, node, slots)
@@ -96,9 +103,9 @@ def _evict_instead(turn: Turn, group: Group, node: Node) -> bool:
 
 
 def _move(turn: Turn, group: Group, node: Node) -> bool:
-    """Move a group to a node, else to a store, else evict it when it is unheld.
+    """Move a group to another node, or else to a shared store, or else evict it once it is unheld.
 
-    False: its target is still freeing space.
+    Return False if the drain must wait for the target to free space or to recover.
     """
     slots, parent = group.spec.slots, group.spec.parent
     target, targets = _targets(turn, node, slots, placement.home_of(turn, parent))
@@ -116,7 +123,7 @@ def _move(turn: Turn, group: Group, node: Node) -> bool:
     if not targets and any(
         health.is_avoided(turn.state, name) for name in turn.state.nodes if name != node.name
     ):
-        return False  # that node may take the group when it has recovered
+        return False  # the degraded node may accept the group once it recovers
     if not targets and migration.evict(turn, group, Reason.DRAINED) is None:
         turn.count("evictions")
     elif not targets and not group.leaving:

@@ -1,8 +1,8 @@
-"""Eviction: frees capacity, and enforces TTLs, quotas and the record limit, in the order of
-`ranking.py` (rule 11).
+"""Eviction, which frees capacity and enforces TTLs, quotas and the record limit.
 
-A tick evicts at most `housekeeping_items` groups per limit, unless a writer needs more. Nothing is
-evicted for a request that would not fit even then.
+Victims come in the order of `ranking.py`. A tick evicts at most `housekeeping_items` groups per
+limit, unless a writer needs more. Nothing is evicted for a request that would not fit even then.
+See Capacity in protocol.md.
 """
 
 from __future__ import annotations
@@ -25,15 +25,16 @@ TENANTS_A_TICK: Final = 4
 
 
 def places(turn: Turn) -> list[NodeName]:
-    """Live nodes by name, then stores as configured."""
+    """Return the live nodes by name, then the shared stores in configuration order."""
     nodes = sorted(name for name, node in turn.state.nodes.items() if node.alive)
     return [*nodes, *(store.name for store in turn.config.stores)]
 
 
 def make_room(turn: Turn) -> None:
-    """One tick's work.
+    """Run one tick's eviction for TTLs, quotas, refused requests, watermarks and the record limit.
 
-    `easing` asks for the next tick at once, and `short_of_room` for one when a hold ends.
+    If work remains, `evicting_to_low` requests the next tick at once, and `eviction_blocked`
+    requests one when a hold ends.
     """
     state = turn.state
     _expire(turn)
@@ -62,9 +63,9 @@ def _expire(turn: Turn) -> None:
 
 
 def free_quota(turn: Turn, tenant: str, slots: int, records: int = 1) -> bool:
-    """Evict a tenant's copies until this much more fits, and a batch toward its high watermark.
+    """Evict a tenant's copies until `slots` and `records` more fit in its quota.
 
-    False: it cannot fit.
+    Also evict a batch toward the quota's high watermark. Return False if the request cannot fit.
     """
     state, config = turn.state, turn.config
     scopes = [(place, tenant) for place in state.copies_at]
@@ -111,8 +112,9 @@ def _free_records(turn: Turn) -> None:
 
 
 def _excess(turn: Turn, place: NodeName, slots: int = 0) -> int:
-    """Slots to free at `place` for its watermarks and for `slots` more, beyond those that are
-    leaving already.
+    """Return the slots to free at a location to meet its watermarks and fit `slots` more.
+
+    Slots that are already being freed are not included.
     """
     state = turn.state
     high, low = capacity.watermarks(turn, place)
@@ -124,9 +126,9 @@ def _excess(turn: Turn, place: NodeName, slots: int = 0) -> int:
 
 
 def _relieve(turn: Turn, place: NodeName, slots: int) -> bool:
-    """Free `slots` for a refused request, and a batch toward the low watermark.
+    """Evict or spill to free `slots` for a refused request, and a batch toward the low watermark.
 
-    False: they cannot be freed.
+    Return False if that many slots cannot be freed.
     """
     state, config = turn.state, turn.config
     excess = _excess(turn, place, slots)
@@ -165,8 +167,9 @@ def _relieve(turn: Turn, place: NodeName, slots: int) -> bool:
 
 
 def free_for(turn: Turn, node: NodeName, slots: int) -> None:
-    """Evict now so that `slots` more fit below a node's high watermark; ticks continue to the low
-    one. Spills in flight are not waited for.
+    """Evict now, so that `slots` more fit below a node's high watermark.
+
+    Later ticks continue to the low watermark. This does not wait for spills in flight.
     """
     missing = capacity.shortage(turn, node, slots)
     excess = max(
@@ -188,8 +191,9 @@ def free_for(turn: Turn, node: NodeName, slots: int) -> None:
 
 
 def would_cut_its_chain(turn: Turn, spec: Spec) -> bool:
-    """Is this a chunk of a chain that fills the cache or its quota, so that storing it would evict
-    its own prefix?
+    """Return whether storing a chunk would evict its own prefix.
+
+    This is the case when its chain fills the cache or the tenant's quota.
     """
     state, config = turn.state, turn.config
     touch, _, position, *_ = state.announced.get(spec.group, UNUSED)
@@ -215,7 +219,7 @@ def would_cut_its_chain(turn: Turn, spec: Spec) -> bool:
 
 
 def drop_lowest(turn: Turn, place: NodeName) -> bool:
-    """Drop the least valuable copy of a node or store."""
+    """Evict the least valuable copy of a node or store, and return whether one was evicted."""
     rank = next(ranking.victims(turn, place), None)
     return rank is not None and _drop(turn, turn.state.groups[rank[-1]], place)
 
@@ -232,9 +236,9 @@ def _replica_at(turn: Turn, group: Group, place: NodeName) -> Copy | None:
 
 
 def _drop(turn: Turn, group: Group, place: NodeName) -> bool:
-    """Evict a group, or only its replica at `place`.
+    """Evict a group, or only its replica at `location`, and return whether that succeeded.
 
-    That gets no grace period: the space is needed now.
+    The replica gets no grace period, because the space is needed now.
     """
     replica = _replica_at(turn, group, place)
     if replica is None:
@@ -265,7 +269,7 @@ def _evict(turn: Turn, group: Group) -> bool:
 
 
 def _spill(turn: Turn, group: Group, node: NodeName) -> bool:
-    """Start moving a victim to a shared store that has space."""
+    """Start moving a victim to a shared store that has space, and return whether a move started."""
     slots = group.spec.slots
     for store in (
         [store for store in turn.config.stores if store.overflow] if group.state is LOCAL else ()

@@ -1,9 +1,8 @@
-"""Placement: chooses the node for a new copy, so that chains stay together and the cluster evicts
-like one cache.
+"""Placement of new copies, so that chains stay together and the cluster evicts like one cache.
 
 Under the default policy a group stays with its predecessor, and a new chain goes to the writer's
-host, unless that would evict much younger data than another node would. Otherwise it goes to a node
-with free space, or to the one with the coldest victim.
+host, unless that would evict much younger data than another node would. Otherwise the group goes to
+a node with free space, or to the one with the coldest victim.
 """
 
 from __future__ import annotations
@@ -21,19 +20,28 @@ from pinfold.core.prng import splitmix64
 
 NONE: Final = NodeName("")
 SAMPLE: Final = 8
-"""Nodes compared per placement, beside the previous choice. All are compared only if none of these
-can take the copy.
+"""The number of nodes compared per placement, in addition to the previous choice.
+
+All nodes are compared only if none of these can accept the copy.
 """
 SHARED_HEAD: Final = 4
-"""A group with this many children is a common head: further children start new conversations."""
+"""The number of children at which a group counts as the end of a shared prefix.
+
+Further children start new conversations.
+"""
 CHAIN_SLACK, HOST_SLACK = 2, 8
-"""A preferred node may evict younger data than the others, by the cluster's eviction age divided by
-these.
+"""How much younger the data that a preferred node evicts may be than on the best node.
+
+The allowance is the cluster's eviction age divided by these values, for the predecessor's node and
+for the writer's host.
 """
 
 
 def home_of(turn: Turn, predecessor: GroupId | None) -> NodeName:
-    """The node that owns, or is about to own, the group that a new one follows."""
+    """Return the node that owns, or is about to own, a new group's predecessor.
+
+    Return "" if there is none, or if the affinity policy sees a shared prefix.
+    """
     state = turn.state
     group = None if predecessor is None else state.groups.get(predecessor)
     if group is None or (turn.config.placement == AFFINITY and is_common_head(state, group.id)):
@@ -60,10 +68,10 @@ def choose(
     evicting: bool = False,
     planned: int = 0,
 ) -> NodeName:
-    """The node for a new copy, or "" if there is none. Changes no record.
+    """Return the node for a new copy, or "" if there is none. No record changes.
 
-    With `evicting`, a node that can free the space counts too. `planned`: placements chosen but not
-    yet made.
+    With `evicting`, a node that can free the space is also a candidate. `planned` counts the
+    placements that were chosen but not yet made.
     """
     state, config = turn.state, turn.config
     if wish and wish not in avoid and _accepts(turn, wish, slots, evicting):
@@ -110,7 +118,7 @@ def _sample(names: list[NodeName], number: int) -> list[NodeName]:
 
 
 def _is_near(state: DirectoryState, view: PlaceView, best: PlaceView, slack: int) -> bool:
-    """Would a copy at `view` cost about as little as one at `best`?"""
+    """Return whether placing a copy on `view` costs about as little as placing it on `best`."""
     if not view.full or not best.full:
         return not view.full
     age = len(state.groups)
@@ -121,6 +129,7 @@ def _is_near(state: DirectoryState, view: PlaceView, best: PlaceView, slack: int
 
 
 def _accepts(turn: Turn, name: NodeName, slots: int, evicting: bool) -> bool:
+    """Return whether a node has space for a copy or, with `evicting`, can free that space."""
     state = turn.state
     if not capacity.usable(turn, name) or not capacity.takes(state.nodes[name], slots):
         return False
@@ -144,7 +153,7 @@ def _view(turn: Turn, name: NodeName, slots: int, home: NodeName) -> PlaceView:
         if rank is not None and rank[0] == ranking.TAIL
         else END_OF_TIME
     )
-    if victim == END_OF_TIME:  # without a tail to evict, the emptiest node is the best
+    if victim == END_OF_TIME:  # without a chain tail to evict, prefer the emptiest node
         victim += (used - state.leaving.get(name, 0) + slots) * 1000 // max(1, limit)
     return PlaceView(
         name, limit, used, state.coming.get(name, 0), name == home, full=full, victim=victim

@@ -1,6 +1,4 @@
-"""Which groups go first, and where a new copy goes: pure functions, so that the directory, a node
-and a test agree.
-"""
+"""Eviction and placement policies, as pure functions shared by the directory, nodes and tests."""
 
 from __future__ import annotations
 
@@ -16,13 +14,16 @@ from pinfold.core.prng import splitmix64
 
 @define
 class Candidate:
-    """One group that may go.
+    """A group that may be evicted.
 
-    `size` in slots. `last_touch` rises strictly with each access in one directory, so that it
-    orders accesses even within one millisecond; `created` is a revision. `ttl_ms` counts from the
-    last access, 0: never. `recompute_cost`, `priority`, `migration_cost` and `locality` are in
-    whatever units `Weights` was made for. `children` are readable groups whose parent this is,
-    candidates or not.
+    - `size`: in slots.
+    - `last_touch`: increases strictly with each access in one directory, so that it orders accesses
+      even within one millisecond.
+    - `created`: a revision.
+    - `ttl_ms`: counts from the last access. 0 means that the group never expires.
+    - `recompute_cost`, `priority`, `migration_cost`, `locality`: in the units that `Weights`
+      assumes.
+    - `children`: the readable groups whose parent this is, whether or not they are candidates.
     """
 
     group: GroupId
@@ -39,18 +40,18 @@ class Candidate:
     children: int = 0
     parent: GroupId | None = None
     value: int = 0
-    """The logical time of the last use, plus the bonus that `reuse.py` has learned for the group's
-    class.
+    """The logical time of the last use, plus the bonus learned for the group's class.
+
+    See `reuse_model.py`.
     """
 
 
 @define
 class Weights:
-    """What one unit of each part is worth in the `cost` score.
+    """The weight of one unit of each term in the `cost` policy's score. Only the ratios matter.
 
-    The defaults read as milliseconds: a group of one more slot, or one unit cheaper to recompute,
-    goes as if it had not been touched for one more second; a unit of priority keeps it for a
-    minute. Ratios alone matter.
+    The defaults can be read as milliseconds. One more slot, or one unit less of recompute cost,
+    counts like one more second without a use. One unit of priority keeps a group a minute longer.
     """
 
     size: int = 1_000
@@ -62,11 +63,13 @@ class Weights:
 
 
 Score = tuple[int, ...]
-"""Smaller goes first. All scores of one policy have the same length."""
+"""An eviction sort key: the smallest is evicted first. All scores of a policy have one length."""
 
 Policy = Callable[[Candidate, int, Weights], Score]
-"""`(candidate, now_ms, weights) -> Score`, a pure function. The built-in policies rank all groups;
-a user's own policy chooses among the 256 least recently used of a node or store.
+"""An eviction policy: a pure function `(candidate, now_ms, weights) -> Score`.
+
+The built-in policies rank all groups. A custom policy chooses among the 256 least recently used
+groups of a node or store.
 """
 
 
@@ -76,42 +79,42 @@ END_OF_TIME: Final = 2**50
 
 
 def adaptive(candidate: Candidate, now_ms: int, weights: Weights) -> Score:
-    """The lowest learned value first, the least recently used among equals."""
+    """Evict the lowest learned value first, and the least recently used among equals."""
     return (candidate.value, candidate.last_touch)
 
 
 def lru(candidate: Candidate, now_ms: int, weights: Weights) -> Score:
-    """The longest untouched first."""
+    """Evict the least recently used group first."""
     return (candidate.last_touch,)
 
 
 def lfu(candidate: Candidate, now_ms: int, weights: Weights) -> Score:
-    """The least often used first, the longest untouched among equals."""
+    """Evict the least frequently used group first, and the least recently used among equals."""
     return (candidate.accesses, candidate.last_touch)
 
 
 def fifo(candidate: Candidate, now_ms: int, weights: Weights) -> Score:
-    """The first created first."""
+    """Evict the oldest group first."""
     return (candidate.created, candidate.last_touch)
 
 
 def ttl(candidate: Candidate, now_ms: int, weights: Weights) -> Score:
-    """What has outlived its time first, then the longest untouched."""
+    """Evict groups whose TTL has expired first, then the least recently used."""
     expired = 0 < candidate.ttl_ms <= now_ms - candidate.last_access_ms
     return (0 if expired else 1, candidate.last_touch)
 
 
 def cost(candidate: Candidate, now_ms: int, weights: Weights) -> Score:
-    """The highest eviction score first (`eviction_score`), the longest untouched among equals."""
+    """Evict the highest `eviction_score` first, and the least recently used among equals."""
     return (-eviction_score(candidate, now_ms, weights), candidate.last_touch)
 
 
 def eviction_score(candidate: Candidate, now_ms: int, weights: Weights) -> int:
-    """How much is gained by letting it go: size + coldness + migration cost - recompute cost -
-    priority - locality.
+    """Return the benefit of evicting a group.
 
-    Coldness is the time since the last access in ms, and never below 0: a clock that a restart has
-    set back is not heat.
+    The score is size + coldness + migration cost - recompute cost - priority - locality, each
+    weighted. Coldness is the time since the last access in ms. It is never negative, so that a
+    clock that a restart has set back does not make a group look hot.
     """
     return (
         weights.size * candidate.size
@@ -131,20 +134,23 @@ POLICIES: Final[dict[str, Policy]] = {
     "ttl": ttl,
     "cost": cost,
 }
-"""The policies by the names that configuration uses. One of your own joins them before the
-directory is configured: `POLICIES["mine"] = mine`.
+"""The eviction policies, by their names in the configuration.
+
+Add a custom policy before the directory is configured: `POLICIES["mine"] = mine`.
 """
 
 
 def pick_victims(
     candidates: Iterable[Candidate], need_slots: int, policy: Policy, weights: Weights, now_ms: int
 ) -> list[GroupId]:
-    """Groups to give up, in order, until `need_slots` are free or nobody is left; none if
-    `need_slots` <= 0.
+    """Return the groups to evict, in order, until `need_slots` are free or no candidate is left.
 
-    Each time the smallest score among the groups without children goes. Its parent, if a candidate,
-    then has one child less and may be next. If every group left has children, the smallest score of
-    all goes. Each group is a candidate once. O(n log n); the order of the input does not matter.
+    Each step takes the smallest score among the groups without children. The victim's parent, if it
+    is a candidate, then has one child fewer and may be next. If all remaining groups have children,
+    the smallest score of all is taken.
+
+    The result is empty if `need_slots` <= 0. Each group counts once, and the input order does not
+    matter. Takes O(n log n).
     """
     if need_slots <= 0:
         return []
@@ -162,9 +168,9 @@ def pick_victims(
         if leaves:
             group = heappop(leaves)[1]
         else:
-            # Made only when needed: as a rule the leaves suffice. Nobody joins it later (a count of
-            # children never rises here), and those that became leaves or went meanwhile are passed
-            # over.
+            # Build this heap lazily, because the leaves usually suffice. It needs no later
+            # additions, since child counts never rise here. Entries that have since been evicted,
+            # also as leaves, are skipped.
             if inner is None:
                 inner = [
                     (policy(candidate, now_ms, weights), group)
@@ -187,8 +193,9 @@ def pick_victims(
 
 @define
 class Watermarks:
-    """When eviction starts (`high`) and where it stops (`low`), in per mille of a capacity; 0 <=
-    low <= high <= 1000.
+    """The fill levels at which eviction starts (`high`) and stops (`low`).
+
+    Both are in thousandths of capacity, with 0 <= low <= high <= 1000.
     """
 
     high: int = 950
@@ -203,11 +210,11 @@ class Watermarks:
 
 
 def to_free(used: int, capacity: int, needed: int, marks: Watermarks) -> int:
-    """Slots to give up so that `needed` more fit, 0 when nothing has to go.
+    """Return the slots to evict so that `needed` more fit, or 0 if no eviction is necessary.
 
-    Nothing goes while `used` is at or below the high mark and `needed` fits. Otherwise down to the
-    low mark, or further if `needed` wants more. What is larger than the whole capacity never fits,
-    so nothing goes for its sake.
+    Nothing is evicted while `used` is at or below the high watermark and `needed` fits. Otherwise
+    eviction goes down to the low watermark, or further if `needed` requires it. A request larger
+    than the whole capacity never fits, so nothing is evicted for it.
     """
     fits = used + needed <= capacity or needed > capacity
     if fits and used * 1000 <= marks.high * capacity:
@@ -219,12 +226,15 @@ def to_free(used: int, capacity: int, needed: int, marks: Watermarks) -> int:
 
 @define
 class PlaceView:
-    """One node.
+    """One node, as a placement policy sees it.
 
-    `capacity` and `used` in slots; `coming`: copies that are being made there; `locality` (larger
-    is nearer) and `cost` (compute + move + wait, smaller is better) in the caller's units. `alive`:
-    its lease holds; `ready`: it has told its first full inventory. `full`: above its low mark, so
-    that what comes makes something else go.
+    - `capacity`, `used`: in slots.
+    - `coming`: the number of copies being created on the node.
+    - `locality` (larger is nearer), `cost` (compute + move + wait, smaller is better): in the
+      caller's units.
+    - `alive`: the node's lease is valid.
+    - `ready`: the node has sent its first full inventory.
+    - `full`: the node is above its low watermark, so a new copy causes an eviction.
     """
 
     node: NodeName
@@ -238,11 +248,11 @@ class PlaceView:
     draining: bool = False
     full: bool = False
     victim: int = 0
-    """Of a full node: the `Candidate.value` of the group that it would evict next."""
+    """For a full node, the `Candidate.value` of the group that it would evict next."""
 
     @property
     def fill(self) -> int:
-        """The share in use, in parts per million; a node without capacity is full."""
+        """The share of capacity in use, in parts per million. A node without capacity is full."""
         return self.used * 1_000_000 // self.capacity if self.capacity > 0 else 1_000_000
 
     def can_take(self, need_slots: int) -> bool:
@@ -255,21 +265,26 @@ class PlaceView:
 
 
 Placement = Callable[[list[PlaceView], int, Sequence[NodeName]], PlaceView]
-"""`(views, number, prefer) -> one of views`; `views` is not empty, in order of names, and each can
-take the copy.
+"""A placement policy: `(views, number, prefer) -> one of views`.
+
+`views` is not empty and is sorted by name, and each of its nodes can accept the copy.
 """
 
 
 AT_ONCE: Final = 16
-"""So many copies a node may be making before one that makes fewer is preferred, however full: a
-node that has come back empty would get all new groups, and everybody would wait for it.
+"""The number of incoming copies at which a less busy node is preferred, however full it is.
+
+Otherwise a node that has come back empty would get all new groups, and all writers would wait for
+it.
 """
 
 
 def _load(view: PlaceView) -> tuple[int, bool, int, str]:
-    """Least loaded first: by what it is busy with, then by share, since nodes differ in size; then
-    by name. Full ones are equal: else the one that has just made room would get all that is new,
-    and the others would keep what nobody reads any more.
+    """Return a sort key that puts the least loaded node first.
+
+    Nodes are ordered by incoming copies, then by the share in use (since they differ in size), then
+    by name. Full nodes tie. Otherwise the node that has just evicted would get all new groups, and
+    the others would keep data that is no longer read.
     """
     return (
         view.coming // AT_ONCE,
@@ -280,13 +295,13 @@ def _load(view: PlaceView) -> tuple[int, bool, int, str]:
 
 
 def _in_turn(views: list[PlaceView], number: int) -> list[PlaceView]:
-    """Each is the first once: among equals the first is taken."""
+    """Rotate the nodes by `number`, so that ties, which go to the first node, are spread evenly."""
     at = number % len(views)
     return [*views[at:], *views[:at]]
 
 
 def round_robin(views: list[PlaceView], number: int, prefer: Sequence[NodeName]) -> PlaceView:
-    """Each in turn; `number` is a counter that the caller raises with each placement."""
+    """Choose the nodes in rotation. The caller increments `number` with each placement."""
     return views[number % len(views)]
 
 
@@ -295,8 +310,9 @@ def least_loaded(views: list[PlaceView], number: int, prefer: Sequence[NodeName]
 
 
 def power_of_two(views: list[PlaceView], number: int, prefer: Sequence[NodeName]) -> PlaceView:
-    """The less loaded of two different nodes drawn by `number` (a revision, say), so that many who
-    look at the same stale fill do not all choose the same node.
+    """Choose the less loaded of two different nodes, drawn with `number` (such as a revision).
+
+    This keeps callers that see the same stale fill levels from all choosing the same node.
     """
     if len(views) == 1:
         return views[0]
@@ -309,8 +325,9 @@ def power_of_two(views: list[PlaceView], number: int, prefer: Sequence[NodeName]
 
 
 def locality(views: list[PlaceView], number: int, prefer: Sequence[NodeName]) -> PlaceView:
-    """The first of `prefer` (the parent's node, the request's node) that has room, then the
-    nearest, then the least loaded.
+    """Choose the first node of `prefer` that has space, else the nearest, else the least loaded.
+
+    `prefer` holds nodes such as the parent's or the request's.
     """
     for node in prefer:
         for view in views:
@@ -320,9 +337,9 @@ def locality(views: list[PlaceView], number: int, prefer: Sequence[NodeName]) ->
 
 
 def affinity(views: list[PlaceView], number: int, prefer: Sequence[NodeName]) -> PlaceView:
-    """The least loaded node with free space, else the one with the coldest victim.
+    """Choose the least loaded node with free space, or else the one with the coldest victim.
 
-    `placement.py` adds chains and hosts.
+    `placement.py` adds the preferences for a chain's node and the writer's host.
     """
     return min(
         _in_turn(views, number),
@@ -337,9 +354,9 @@ PLACEMENTS: Final[dict[str, Placement]] = {
     "least_loaded": least_loaded,
     "power_of_two": power_of_two,
     "locality": locality,
-    "cost": least_loaded,  # deprecated
+    "cost": least_loaded,  # deprecated alias
 }
-"""The same for placement."""
+"""The placement policies, by their names in the configuration."""
 
 
 def place(
@@ -350,12 +367,11 @@ def place(
     number: int = 0,
     prefer: Sequence[NodeName] = (),
 ) -> NodeName | None:
-    """The node for a copy of `need_slots`; None: nobody has room.
+    """Return the node for a copy of `need_slots`, or None if no node has space.
 
-    A `wish` ("" or None: no wish) is granted if it has room.
-
-    `number` is what the policy turns by (a counter, a revision); `prefer` are nodes to be near to,
-    the nearest first.
+    The `preferred` node is chosen if it has space; "" or None means no preference. `number`, such
+    as a counter or a revision, varies the policy's choice. `prefer` lists nodes to be close to,
+    nearest first.
     """
     fit = [view for view in views if view.can_take(need_slots)]
     if not fit:

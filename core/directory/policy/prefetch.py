@@ -1,4 +1,4 @@
-"""Brings looked-up chunks from SSD and shared stores into memory before they are read.
+"""Prefetching of looked-up chunks from SSD and shared stores into memory before they are read.
 
 Prefetches are hints: losing one costs only latency.
 """
@@ -21,7 +21,7 @@ from pinfold.core.orders import Prefetch
 
 QUEUE_MAX: Final = 4_096
 PARALLEL: Final = 32
-"""Prefetches from shared stores in flight."""
+"""Maximum prefetches from shared stores in flight."""
 
 
 def request(turn: Turn, routes: Sequence[Route], near: NodeName) -> None:
@@ -33,7 +33,7 @@ def request(turn: Turn, routes: Sequence[Route], near: NodeName) -> None:
     for name in dict.fromkeys([route.node for route in slow if route.address]):
         copies = tuple([route.copy for route in routes if route.node == name])
         turn.send.append(Send(state.nodes[name].address, Prefetch(state.meta.shard, copies)))
-    # A long chain must not displace its own start.
+    # Limit the total size, so that a long chain does not evict its own start.
     budget = max([node.capacity for node in state.nodes.values()], default=0)
     for route in slow:
         if not route.address and budget > 0 and len(state.prefetches) < QUEUE_MAX:
@@ -43,7 +43,7 @@ def request(turn: Turn, routes: Sequence[Route], near: NodeName) -> None:
 
 
 def advance(turn: Turn) -> None:
-    """On a tick: keep up to `PARALLEL` of the oldest queued prefetches running."""
+    """Keep up to `IN_FLIGHT_MAX` of the oldest queued prefetches running."""
     queue, running = turn.state.prefetches, 0
     for group, near in list(islice(queue.items(), 4 * PARALLEL)):
         copies = turn.state.copies[group]
@@ -60,9 +60,9 @@ def advance(turn: Turn) -> None:
 
 
 def _start(turn: Turn, group: GroupId, near: NodeName) -> bool | None:
-    """Start a replica at `near`, or else beside the group's parent.
+    """Start a replica at `near`, or else beside the group's parent, and return whether it started.
 
-    None: space is being freed, so try again.
+    Return None if space is still being freed, so that the caller retries.
     """
     state = turn.state
     spec = state.groups[group].spec

@@ -1,9 +1,10 @@
-"""The order of value: which group is dropped first, whatever the limit that has filled (rule 11).
+"""The eviction order, which picks the next victim for every limit (see Capacity in protocol.md).
 
-`DirectoryState.order` holds a sorted index of evictable copies for each scope: a node or store, one
-tenant's share of it, and `EXPIRY`. Held groups are in none. The tail of a chain ranks by its policy
-score; a group that other groups extend ranks after all tails, newest first. Changes only mark a
-group in `unranked`, and `refresh` applies them before an index is read.
+`DirectoryState.eviction_order` holds a sorted index of evictable copies for each scope: a node or
+store, one tenant's share of it, and `EXPIRY`. Held groups are in no index. The tail of a chain
+ranks by its policy score. A group that other groups extend ranks after all tails, newest first. A
+change only marks the group in `unranked`, and `refresh_ranks` applies the marks before an index is
+read.
 """
 
 from __future__ import annotations
@@ -31,14 +32,15 @@ from pinfold.core.directory.state import (
 from pinfold.core.ids import AUTHORITATIVE, LOCAL, REMOTE, REPLICA, NodeName
 
 TAIL, EXTENDED = 0, 1
-"""The first element of a rank. The last two are the group's slots and ID."""
+"""The values of a rank's first element. A rank ends with the group's slots and ID."""
 EXPIRY: Final[Scope] = ()
-"""Groups with a TTL, ranked by the time at which they expire."""
+"""The scope of all groups with a TTL, ranked by the time at which they expire."""
 UNRANKED_BATCHES: Final = 4
-"""Marks that may accumulate, in batches of `housekeeping_items`."""
+"""Maximum backlog of unranked groups before a refresh, in multiples of `housekeeping_items`."""
 WINDOW: Final = 256
-"""A user's own policy may depend on the time, so it cannot be indexed. It chooses among this many
-least recently used tails.
+"""The number of least recently used tails among which a custom policy chooses.
+
+A custom policy may depend on the time, so its scores cannot be indexed.
 """
 INDEXED: Final = (
     policies.adaptive,
@@ -81,7 +83,7 @@ def candidate(state: DirectoryState, group: Group) -> Candidate:
 
 def _as_tail(state: DirectoryState, config: DirectoryConfig, group: Group, slots: int) -> Rank:
     policy, access = POLICIES[config.eviction], state.access.get(group.id, UNUSED)
-    if policy is policies.adaptive:  # the same score, without building a candidate
+    if policy is policies.adaptive:  # the same score as `adaptive`, without building a candidate
         return (TAIL, access[3], access[0], slots, group.id)
     if policy is policies.ttl or policy not in INDEXED:
         return (TAIL, access[0], slots, group.id)
@@ -91,7 +93,7 @@ def _as_tail(state: DirectoryState, config: DirectoryConfig, group: Group, slots
 def ranks_of(
     state: DirectoryState, config: DirectoryConfig, group: Group
 ) -> tuple[tuple[Scope, Rank], ...]:
-    """The index entries that a group should have."""
+    """Return the entries that a group should have in the eviction indexes."""
     group_id, spec = group.id, group.spec
     copies = state.copies[group_id]
     found: tuple[tuple[Scope, Rank], ...] = ()
@@ -129,7 +131,7 @@ def ranks_of(
 
 
 def refresh(turn: Turn) -> None:
-    """Bring the indexes up to date."""
+    """Update the eviction indexes for all groups that are marked as unranked."""
     state = turn.state
     order, ranks, evictable = state.order, state.ranks, state.evictable
     for group_id in state.unranked:
@@ -156,7 +158,7 @@ def refresh(turn: Turn) -> None:
 
 
 def rebuild(state: DirectoryState, config: DirectoryConfig) -> None:
-    """Index all groups at once, at the start of a term."""
+    """Build the eviction indexes for all groups at the start of a term."""
     entries: dict[Scope, list[Rank]] = {}
     state.ranks, state.unranked = {}, {}
     for group in state.groups.values():
@@ -165,7 +167,7 @@ def rebuild(state: DirectoryState, config: DirectoryConfig) -> None:
             for scope, rank in found:
                 entries.setdefault(scope, []).append(rank)
     state.evictable = {scope: sum([rank[-2] for rank in ranks]) for scope, ranks in entries.items()}
-    # Presorting by one number leaves few tuple comparisons, which are slow.
+    # Presort by one integer, which leaves few of the slow tuple comparisons.
     state.order = {
         scope: in_parts(sorted(sorted(ranks, key=itemgetter(1))))
         for scope, ranks in entries.items()
@@ -173,7 +175,7 @@ def rebuild(state: DirectoryState, config: DirectoryConfig) -> None:
 
 
 def lowest(turn: Turn, scope: Scope) -> Rank | None:
-    """The entry of least value in a scope."""
+    """Return the rank of the next victim in a scope, or None if nothing is evictable."""
     if turn.state.unranked:
         refresh(turn)
     parts = turn.state.order.get(scope)
@@ -181,15 +183,15 @@ def lowest(turn: Turn, scope: Scope) -> Rank | None:
 
 
 def evictable(turn: Turn, scope: Scope) -> int:
-    """Slots that eviction could free in a scope."""
+    """Return the slots that eviction could free in a scope."""
     refresh(turn)
     return turn.state.evictable.get(scope, 0)
 
 
 def victims(turn: Turn, place: NodeName) -> Iterator[Rank]:
-    """Entries of a node or store in eviction order.
+    """Yield the ranks of a node's or store's copies in eviction order.
 
-    The caller removes each one before it takes the next.
+    The caller must evict each victim before it takes the next.
     """
     state, config = turn.state, turn.config
     policy = POLICIES[config.eviction]
@@ -215,10 +217,10 @@ def victims(turn: Turn, place: NodeName) -> Iterator[Rank]:
 
 
 def _by_priority(turn: Turn, place: NodeName, rank: Rank) -> Rank:
-    """Substitute a lower-priority group of the victim's tenant.
+    """Return the rank of a lower-priority group of the victim's tenant, or else the victim's own.
 
-    The victim takes the substitute's position in the order, so a tenant's priorities do not change
-    its share of the cache.
+    The spared victim takes the substitute's position in the order, so a tenant's priorities do not
+    change its share of the cache.
     """
     state = turn.state
     spec = state.groups[rank[-1]].spec

@@ -1,7 +1,7 @@
 """Read rates of nodes and of their hottest groups, estimated from heartbeats. They are soft state.
 
-A rate is in reads per 1,000 seconds. A load is a rate of served reads times their `cost`;
-shared-memory reads cause none.
+A rate is in reads per 1,000 seconds. A load is a rate of served reads times their `read_cost`.
+Shared-memory reads cause no load.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ SMOOTHING_MS: Final = 3_000
 TRACKED: Final = 1_024
 """Groups tracked per node, in addition to those that have automatic replicas."""
 REQUEST_SLOTS: Final = 64
-"""A read costs a node at least as much as sending this many slots."""
+"""The minimum cost of a read to a node, as the number of slots that it could send instead."""
 LISTED: Final = 10
 READS, SERVED = 0, 1
 COLD: Final = (0, 0)
@@ -34,6 +34,7 @@ def cost(state: DirectoryState, group: GroupId) -> int:
 
 
 def busy_load(turn: Turn) -> int:
+    """Return the load above which a node is a candidate for balancing, or 0 if balancing is off."""
     return turn.config.balance_mib_per_s * (2**20 // SLOT_BYTES) * ONCE_A_SECOND
 
 
@@ -65,7 +66,7 @@ def observe(turn: Turn, beat: Heartbeat) -> None:
 
 
 def rate(state: DirectoryState, group: GroupId, kind: int = READS) -> int:
-    """The rate of a group over all its copies."""
+    """Return a group's read rate, summed over its readable copies."""
     nodes = [
         copy.node
         for copy in state.copies.get(group, ())
@@ -75,8 +76,10 @@ def rate(state: DirectoryState, group: GroupId, kind: int = READS) -> int:
 
 
 def chains(state: DirectoryState, groups: Iterable[GroupId], kind: int) -> list[dict[GroupId, int]]:
-    """The groups that are read at least once a second and their rates, as chains, the heaviest
-    first. A much hotter parent, such as a system prompt, belongs to another chain.
+    """Group the groups that are read at least once a second into chains, heaviest first.
+
+    Each chain maps its groups to their rates. A much hotter parent, such as a system prompt,
+    belongs to another chain.
     """
     rates = {
         group: found for group in groups if (found := rate(state, group, kind)) >= ONCE_A_SECOND
@@ -100,7 +103,7 @@ def load_of(state: DirectoryState, chain: dict[GroupId, int]) -> int:
 
 
 def hottest(turn: Turn) -> tuple[HotChain, ...]:
-    """The hottest chains that the caller may see."""
+    """Return the hottest chains that the caller may see."""
     state, found = turn.state, []
     tables = sorted(
         [heat.rates for heat in state.heat.values()],

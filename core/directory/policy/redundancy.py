@@ -1,4 +1,4 @@
-"""`Replicate` with a number of copies: the directory's part of a put with synchronous copies."""
+"""`Replicate` with a number of copies: the directory's side of a synchronously replicated put."""
 
 from __future__ import annotations
 
@@ -13,13 +13,16 @@ from pinfold.core.ids import FREEING, INCOMING, RETIRING
 
 
 def replicate(turn: Turn, body: Replicate) -> ItemAnswer | Refusal:
-    """Confirm that the group has `copies` readable copies, or name the next one to wait for."""
+    """Confirm that the group has `copies` readable copies, or name the next one to wait for.
+
+    Without `copies`, start a single replica.
+    """
     state, group = turn.state, turn.group(body.group) if body.copies else None
     copies = () if group is None else state.copies[group.id]
     readable = [copy for copy in copies if is_readable(copy)]
     if group is None or not readable:
         return migration.replicate(turn, body)
-    # Dropped when the group cools, so they do not count.
+    # Automatic replicas do not count, because they are dropped when the group cools.
     automatic = balancing.replicas_of(state, group.id)
     lasting = [copy for copy in readable if copy not in automatic]
     if len(lasting) >= body.copies:
@@ -57,7 +60,7 @@ def replicate(turn: Turn, body: Replicate) -> ItemAnswer | Refusal:
     )
     target = target or placement.choose(turn, slots, home=home, avoid=avoid, evicting=True)
     if not target:
-        # Make way for requested copies.
+        # Drop automatic replicas, so that their nodes can take the requested copies.
         if automatic and lasting and not any(copy.role is RETIRING for copy in copies):
             for copy in sorted(automatic, key=lambda copy: copy.id in state.pinned)[
                 : body.copies - len(lasting)
@@ -71,7 +74,7 @@ def replicate(turn: Turn, body: Replicate) -> ItemAnswer | Refusal:
         )
     waiting = state.pressure.get((target,), 0)
     answer = migration.replicate(turn, Replicate(group.id, target, body.deadline_ms))
-    # The next tick evicts for the whole batch.
+    # Add to the pending demand, so that the next tick evicts for the whole batch.
     if isinstance(answer, Refusal) and not capacity.has_room(turn, target, slots):
         return capacity.wanted(
             turn, answer, min(waiting + slots, ranking.evictable(turn, target)), (target,)

@@ -1,5 +1,4 @@
-"""The online model behind the `adaptive` eviction policy: how long each class of chunk is worth
-keeping.
+"""The online model of the `adaptive` eviction policy: how long to keep each class of chunk.
 
 Time is a logical clock that counts stored groups, so LRU keeps an unused group for about `capacity`
 ticks. Each chain lookup puts its chunks into classes, by how often the prefix was requested before
@@ -27,29 +26,35 @@ from pinfold.core.ids import GroupId
 
 EPOCHS_PER_TURNOVER: Final = 4
 EPOCH_MIN: Final = 64
-"""Stored groups per epoch in a very small cache."""
+"""Minimum length of an epoch in stored groups, which applies to a very small cache."""
 AGES: Final = 64
-"""Epochs for which a chunk is observed."""
+"""The number of epochs for which a chunk is observed."""
 HISTORY_MAX: Final = 2**18
-"""Observed chunks. A cache that would need more is sampled by group ID."""
+"""Maximum number of observed chunks. A cache that would need more is sampled by group ID."""
 DECAY: Final = 1 - 1 / (2 * AGES)
-"""Weight that old observations keep at each epoch."""
+"""The factor by which the weight of old observations decays in each epoch."""
 PRIOR_REQUESTS: Final = 8
-"""Returning requests at one age at which a class's own rate weighs as much as the rate of all
-classes.
+"""The strength of the prior, in repeated requests at one age.
+
+With this many, a class's own hit rate weighs as much as the rate of all classes.
 """
 TRUST_MIN: Final = 0.1
 TRUST_STEP: Final = 0.3
 
 Kind = tuple[bool, int, int]
-"""A class: whether the chunk is new, and on logarithmic scales its prefix's earlier requests and
-the request's new chunks.
+"""The class of a chunk, as a tuple of three features.
+
+They are whether the chunk is new and, on logarithmic scales, the number of earlier requests for its
+prefix and the number of new chunks in the request.
 """
 
 
 @define
 class Observations:
-    """Counts of one class, by age in epochs. `open`: chunks that have not been requested again."""
+    """The counts of one chunk class, by age in epochs.
+
+    `open` counts the chunks that have not been requested again.
+    """
 
     open: list[int] = field(factory=lambda: [0] * AGES)
     hits: list[float] = field(factory=lambda: [0.0] * AGES)
@@ -58,7 +63,9 @@ class Observations:
 
 @define
 class ReuseModel:
-    """`history` maps an observed chunk to the epoch, class and count of its latest request, oldest
+    """Reuse statistics per chunk class, and the eviction bonuses derived from them.
+
+    `history` maps each observed chunk to the epoch, class and count of its latest request, oldest
     first.
     """
 
@@ -68,22 +75,23 @@ class ReuseModel:
     epoch: int = 0
     epoch_began: int = 0
     epochs_weight: float = 0.0
-    """Sampled ticks behind the observations, decayed like them."""
+    """The sampled logical time that the observations cover, decayed at the same rate."""
     sampling: int = 1
     """One chunk in this many is observed."""
     hits: float = 0.0
     squares: float = 0.0
-    """Sum of squared hits per request. The chunks of a request return together, so they count as
-    one piece of evidence.
+    """The sum of squared hits per request.
+
+    The chunks of a request are reused together, so they count as one piece of evidence.
     """
     shadow: OrderedDict[GroupId, None] = field(factory=OrderedDict)
-    """The observed chunks that LRU would hold."""
+    """The observed chunks that an LRU cache would hold."""
     shadow_max: int = 0
     gains: int = 0
     losses: int = 0
-    """Hits of this epoch that only the cache had, and that only LRU would have had."""
+    """Hits in this epoch that only LRU would have had. `gains` counts those that LRU would miss."""
     trust: float = 0.5
-    """Scales all bonuses. It falls while LRU would do better."""
+    """A factor on all bonuses, which falls while LRU would do better."""
 
     def copy(self) -> ReuseModel:
         classes = {
@@ -93,10 +101,9 @@ class ReuseModel:
         return evolve(self, history=self.history.copy(), classes=classes, shadow=self.shadow.copy())
 
     def observe(self, chain: Sequence[GroupId], cached: Sequence[int]) -> list[tuple[int, int]]:
-        """Record one request. `cached` is each chunk's request count as the cache knows it, 0 if it
-        is not cached.
+        """Record one request, and return each chunk's bonus and new request count.
 
-        Returns each chunk's bonus and new request count.
+        `cached` holds each chunk's request count as the cache knows it, or 0 if it is not cached.
         """
         history, counts, most = self.history, list(cached), 0
         hits = len(history)
@@ -147,7 +154,9 @@ class ReuseModel:
             observed.hits[age] += hit
 
     def advance(self, clock: int, capacity: int) -> None:
-        """Start a new epoch and update the bonuses, if it is time. `capacity` is in groups."""
+        """Start a new epoch and update the bonuses, if the epoch is over. `capacity` is in
+        groups.
+        """
         length, self.shadow_max = clock - self.epoch_began, capacity // self.sampling
         if length < max(EPOCH_MIN, capacity // EPOCHS_PER_TURNOVER):
             return
@@ -177,8 +186,9 @@ class ReuseModel:
         }
 
     def _lifetimes(self, budget: float) -> dict[Kind, float]:
-        """Lifetimes in epochs that give the most hits within `budget`, the capacity in units of one
-        epoch's ticks.
+        """Return the lifetime of each class, in epochs, that gives the most hits within `budget`.
+
+        `budget` is the capacity divided by the length of an epoch.
         """
         classes = self.classes.values()
         hits = list(map(fsum, zip(*[each.hits for each in classes], strict=True)))
@@ -208,9 +218,9 @@ class ReuseModel:
 
 
 def _rates(observed: Observations, pooled: list[float], prior: float) -> list[float]:
-    """The chance of a hit at each age.
+    """Return a class's hit probability at each age.
 
-    With little data it is the rate of all classes, scaled to this one.
+    With little data, this is the pooled rate of all classes, scaled to this class.
     """
     expected = [
         (hit + rest) * rate
@@ -224,8 +234,10 @@ def _rates(observed: Observations, pooled: list[float], prior: float) -> list[fl
 
 
 def _extensions(rates: list[float]) -> list[tuple[float, float, float]]:
-    """Successive extensions of a lifetime as (hits, occupancy, new lifetime), merged so that each
-    pays less than the last.
+    """Return successive extensions of a lifetime as (hits, occupancy, new lifetime).
+
+    Adjacent extensions are merged, so that each yields fewer hits per occupancy than the one
+    before.
     """
     found: list[tuple[float, float, float]] = []
     left = 1 - rates[0]

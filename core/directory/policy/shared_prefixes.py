@@ -1,5 +1,6 @@
-"""Gives widely shared heads a second copy, so that losing one node does not cut every prompt that
-starts with them.
+"""Second copies of widely shared prefixes.
+
+Without one, the loss of a single node would cause a miss for every prompt with that prefix.
 """
 
 from __future__ import annotations
@@ -14,18 +15,19 @@ from pinfold.core.errors import Refusal
 from pinfold.core.ids import LOCAL, GroupId
 
 REPLICA_SHARE: Final = 16
-"""Extra copies take at most the cluster's capacity divided by this."""
+"""Extra copies use at most one part in this many of the cluster's capacity."""
 COPIES_A_TICK: Final = 16
 CHUNKS_PER_CHILD: Final = 8
-"""A head is widely shared if it has a child for this many of its chunks. A long document with few
-questions is not.
+"""A prefix is widely shared if it has at least one child per this many chunks.
+
+A long document with few questions about it is not.
 """
 
 
 def replicate(turn: Turn) -> None:
-    """Start a batch of replicas for one head of `common_heads`.
+    """Start a batch of replicas for one entry of `DirectoryState.shared_prefixes`.
 
-    Each new child enters its head there again.
+    Each new child of a prefix adds the prefix to that table again.
     """
     state = turn.state
     if not state.common_heads:
@@ -59,7 +61,7 @@ def replicate(turn: Turn) -> None:
 
 
 def _head(turn: Turn, last: GroupId) -> list[GroupId]:
-    """The chain that ends in `last`, from its start; empty if it is not widely shared."""
+    """Return the chain that ends in `last`, from its start, or [] if it is not widely shared."""
     state = turn.state
     longest = min(turn.config.locate_groups_max, CHUNKS_PER_CHILD * state.children.get(last, 0))
     chain: list[GroupId] = []

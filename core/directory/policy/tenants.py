@@ -1,5 +1,4 @@
-"""Tenant limits at the directory: it stores them, paces puts, and divides each read limit among the
-nodes.
+"""Tenant limits: the directory stores them, paces puts, and divides read limits among the nodes.
 
 A node accepts data only for a reserved copy, so pacing `Create` limits writes on all nodes and
 connections, and a waiting put occupies neither space nor buffers. Reads bypass the directory, so
@@ -27,7 +26,7 @@ TENANTS_MAX: Final = 256
 BURST_MS: Final = 100
 TICKETS_MAX: Final = 65_536
 TICKET_MS: Final = 3_000
-"""How long a ticket stays valid after its time; longer than a client's backoff."""
+"""How long a put's ticket stays valid after its start time. This exceeds a client's backoff."""
 NS: Final = 1_000_000
 
 
@@ -62,6 +61,7 @@ def set_limits(turn: Turn, body: SetLimits) -> ItemAnswer | Refusal:
 
 
 def _why_invalid(turn: Turn, limits: TenantLimits) -> str:
+    """Return why a tenant's limits are invalid, or "" if they are valid."""
     table, tenant = turn.state.tenants, limits.tenant
     if not 0 < len(tenant.encode("utf-8", "surrogatepass")) <= turn.config.name_chars_max:
         return f"limits need a tenant name of 1 to {turn.config.name_chars_max} bytes"
@@ -82,10 +82,10 @@ def _why_invalid(turn: Turn, limits: TenantLimits) -> str:
 
 
 def pace(turn: Turn, body: Create) -> Refusal | None:
-    """Refuse a put that is ahead of its tenant's write bandwidth.
+    """Refuse a put that would exceed its tenant's write bandwidth, or return None.
 
-    It gets a ticket for a later time, so puts start in arrival order after one retry. A put that
-    would time out first gets none, and uses no bandwidth.
+    The put gets a ticket for a later time, so puts start in arrival order after one retry. A put
+    that would time out first gets no ticket and uses no bandwidth.
     """
     state, tenant = turn.state, body.spec.key.tenant
     rate = limits_of(state.tenants, tenant).write_bytes_per_s
@@ -103,7 +103,7 @@ def pace(turn: Turn, body: Create) -> Refusal | None:
             due = max(due, turn.now + body.write_ms)
     if due <= turn.now:
         return None
-    reason = "RateLimited" if body.wait else "NoSpace"  # which older clients retry
+    reason = "RateLimited" if body.wait else "NoSpace"  # older clients know to retry `NoSpace`
     detail = f"tenant {tenant!r} may write {rate} bytes per second (`pinfold limits`)"
     return Refusal(reason, detail, check=THROTTLED, retry_after_ms=due - turn.now)
 
@@ -123,7 +123,7 @@ def count_throttled(state: DirectoryState, tenant: str, requests: int = 1) -> No
 
 
 def shares_of(state: DirectoryState, node: NodeName) -> tuple[tuple[str, int], ...]:
-    """A node's max-min fair part of each read limit.
+    """Return a node's max-min fair share of each tenant's read limit, in millionths.
 
     Idle nodes keep 5% between them, so that a first read can start.
     """

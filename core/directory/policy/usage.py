@@ -1,8 +1,8 @@
-"""Records uses of groups and chains. `ranking.py` turns these statistics into the eviction order.
+"""Access statistics of groups and chains, which `ranking.py` turns into the eviction order.
 
-They are soft state. So that a restart keeps the order approximately, the tail of a chain has the
-revision of its last use saved in its record, at most `SAVES_PER_TURNOVER` times while the cache
-turns over once.
+The statistics are soft state. So that a restart keeps the order approximately, the record of a
+chain's tail stores the revision of its last use. That value is saved at most `SAVES_PER_TURNOVER`
+times while the cache turns over once.
 """
 
 from __future__ import annotations
@@ -19,9 +19,7 @@ from pinfold.core.ids import GroupId
 
 ANNOUNCED_MAX: Final = 65_536
 ANNOUNCED_MS: Final = 60_000
-"""How long a chunk that a lookup missed keeps its position in that chain, for the store that
-follows.
-"""
+"""How long a chunk that a lookup missed keeps its chain position for the put that follows."""
 SAVES_PER_TURNOVER: Final = 8
 SAVE_TICKS_MIN: Final = 32
 
@@ -51,7 +49,7 @@ def _use(
 
 
 def stored(turn: Turn, group: GroupId) -> None:
-    """Record a new group. A chunk that a lookup announced ranks with that lookup's chain."""
+    """Record that a group was stored. A chunk that a recent lookup missed ranks with that chain."""
     state = turn.state
     state.placed += 1
     state.touches += 1
@@ -65,7 +63,7 @@ def stored(turn: Turn, group: GroupId) -> None:
 def use_chain(turn: Turn, chain: Sequence[GroupId], usable: int) -> None:
     """Record one request for a chain, of which the first `usable` chunks are readable.
 
-    Heads become more recent than tails.
+    Earlier chunks count as more recently used than later ones.
     """
     state = turn.state
     turn.count("prefix_chunks", len(chain))
@@ -102,7 +100,7 @@ def use_chain(turn: Turn, chain: Sequence[GroupId], usable: int) -> None:
 
 
 def capacity_in_groups(turn: Turn) -> int:
-    """How many groups of the present mean size the cluster can hold."""
+    """Return how many groups of the current mean size the cluster can hold."""
     state, config = turn.state, turn.config
     slots = sum(
         [node.capacity for node in state.nodes.values() if node.alive and not node.draining]
@@ -114,7 +112,7 @@ def capacity_in_groups(turn: Turn) -> int:
 
 
 def save(turn: Turn) -> None:
-    """Write a batch of last uses into their records."""
+    """Persist the last use of a batch of groups in their records."""
     state = turn.state
     for group in list(islice(state.unsaved, turn.config.housekeeping_items)):
         used = state.last_used[group] = state.unsaved.pop(group)
@@ -124,8 +122,9 @@ def save(turn: Turn) -> None:
 
 
 def recover(state: DirectoryState) -> None:
-    """At the start of a term, order all groups by their saved last use, or else by their
-    creation.
+    """Rebuild the access statistics at the start of a term.
+
+    Groups are ordered by their persisted last use, or else by their creation.
     """
     saved, now = state.last_used, state.meta.clock_ms
     groups = sorted(
