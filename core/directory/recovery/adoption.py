@@ -1,10 +1,10 @@
-"""What nodes and stores still have and a restored directory does not know: it is taken into the
-records, not freed (rule 10).
+"""Adoption: after a restore, unrecorded copies are added to the records instead of being freed.
 
-A restore is noted with its revision. From then on each place, a node or a store, is *awaited* until
-it has told all that it has. It is asked what its unknown copies from before the restore are. Each
-whole one joins the group that has the same content, or begins its group anew. Of two contents of
-one key the one with the newest copy counts.
+A restore is recorded with its revision. Each node and shared store is then *awaited* until it has
+reported all of its contents. The directory asks it to identify its unknown copies from before the
+restore. Each complete copy joins the group that has the same content, or recreates its group. If
+one key has two contents, the one with the newest copy wins. See "Directory restart and restore" in
+protocol.md.
 """
 
 from __future__ import annotations
@@ -25,24 +25,28 @@ from pinfold.core.ids import AUTHORITATIVE, FREEING, NO_COPY, REPLICA, CopyId, N
 from pinfold.core.reports import Condition, InventoryEntry, StoreScanned
 
 ASKED_MAX: Final = 1_024
-"""Copies that one question lists. More are asked about in pages, so that no step of the node
-outlasts its lease.
+"""Maximum copies in one `Identify` order.
+
+Longer lists are sent in pages, so that no step of the node outlasts its lease.
 """
 
 NEVER: Final = Link()
 
 
 def last_change(state: DirectoryState, node: NodeName) -> int:
-    """The number of the last order that may change what the node has. A question does not."""
+    """Return the number of the last order that may change a node's copies. `Identify` never
+    does.
+    """
     last = state.numbers.get(node, 0)
     before, asked = state.links.get(node, NEVER).asked
     return before if asked == last else last
 
 
 def ask(turn: Turn, node: NodeName, copies: list[CopyId]) -> None:
-    """Ask a node what these copies are.
+    """Order a node to identify these copies.
 
-    Its answer is an inventory from after this order, so it has taken or lost all before.
+    The node responds with an inventory taken after this order, so every earlier order has been
+    either executed or lost.
     """
     ask_next(
         turn,
@@ -54,7 +58,7 @@ def ask(turn: Turn, node: NodeName, copies: list[CopyId]) -> None:
 
 
 def ask_next(turn: Turn, node: NodeName, pages: tuple[tuple[CopyId, ...], ...]) -> None:
-    """Ask about the first page. Only the last one is answered with a whole inventory."""
+    """Order a node to identify the first of `pages`. Only the last page yields a full inventory."""
     state = turn.state
     before = last_change(state, node)
     number = turn.order(node, orders.Identify(pages[0], page=len(pages) > 1), NO_COPY)
@@ -66,8 +70,9 @@ def ask_next(turn: Turn, node: NodeName, pages: tuple[tuple[CopyId, ...], ...]) 
 def take_part(
     turn: Turn, place: NodeName, entries: Iterable[InventoryEntry]
 ) -> list[InventoryEntry]:
-    """Adopt what a part of an inventory tells before the others have come, so that no step has to
-    take in all that a node has. Returns the entries that could not be adopted.
+    """Adopt the copies in one part of an inventory, and return the entries that were rejected.
+
+    Adopting before the other parts arrive means that no step handles all of a node's copies.
     """
     state = turn.state
     last = state.restored[OWN]
@@ -92,10 +97,10 @@ def take(
     current: bool = True,
     more: bool = False,
 ) -> tuple[list[CopyId], list[CopyId]]:
-    """Adopt those of an awaited place's unknown copies that have told what they are.
+    """Adopt the identified unknown copies of an awaited node or store.
 
-    Returns those to be freed, and those to be asked. `current`: the place had taken all orders when
-    it said this; else what it has may have been freed since.
+    Return the copies to free and the copies to identify. `current` means that the location had
+    received every order when it reported. Otherwise its copies may have been freed since.
     """
     state = turn.state
     last = state.restored[OWN]
@@ -107,9 +112,9 @@ def take(
             free.append(entry.copy)
         elif entry.condition is Condition.RESERVED:
             if entry.slots or entry.tier < Tier.SSD:
-                free.append(entry.copy)  # nobody will end this write, or there was no room for it
+                free.append(entry.copy)  # an abandoned write, or a copy that did not fit
             else:
-                unread = True  # its disk can't read it now
+                unread = True  # the node cannot read this copy from disk right now
         elif entry.spec is None or not current:
             ask.append(entry.copy)
         elif not _adopt(turn, place, store, entry):
@@ -123,7 +128,10 @@ def take(
 def take_objects(
     turn: Turn, fact: StoreScanned, unknown: list[CopyId], sought: dict[CopyId, None]
 ) -> tuple[list[CopyId], list[CopyId]]:
-    """As `take`, of a store's objects. One that was sought and has told nothing is not whole."""
+    """Like `adopt_unknown_copies`, for the objects of a shared store.
+
+    An object that was looked up by name and not identified is incomplete.
+    """
     found = {entry.copy: entry for entry in fact.found}
     silent = [
         InventoryEntry(
@@ -146,9 +154,10 @@ def take_objects(
 
 
 def _adopt(turn: Turn, place: NodeName, store: bool, entry: InventoryEntry) -> bool:
-    """Take a whole copy into its group's record.
+    """Add a complete copy to its group's record, and return whether it was adopted.
 
-    False: the record has a newer content, or this one at the same place.
+    A copy is rejected if it is invalid or purged, or if the record has newer content or the same
+    content at that location.
     """
     state, spec = turn.state, entry.spec
     assert spec is not None

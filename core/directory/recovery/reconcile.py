@@ -1,4 +1,7 @@
-"""What nodes report, and level-triggered repair: wanted versus reported state (rules 7 and 8)."""
+"""Node reports and inventories, and level-triggered repair of recorded against reported state.
+
+See Fencing and Reconciliation in protocol.md.
+"""
 
 from __future__ import annotations
 
@@ -44,13 +47,13 @@ from pinfold.core.reports import (
 ON_SEALED = On.SEALED
 _ALREADY_SEALED: Final = Refusal("StaleReport", check="legal")
 LOOKS: Final = 8
-"""So many times `housekeeping_items` copies are compared in one step, if nothing has changed."""
+"""Maximum batches of `housekeeping_items` copies that one step compares if nothing has changed."""
 
 
 def report(turn: Turn, event: Report) -> None:
-    """Facts of the current incarnation, in order; each is idempotent.
+    """Apply the facts in a node's report, in order. Each fact is idempotent.
 
-    Older incarnations have no say (FENCE-1).
+    A report from an older incarnation has no effect (FENCE-1).
     """
     node = membership.is_current(turn, event.node, event.incarnation)
     if node is None:
@@ -67,9 +70,9 @@ def report(turn: Turn, event: Report) -> None:
 
 
 def heartbeat(turn: Turn, event: Heartbeat) -> None:
-    """Facts that it repeats come first: they are confirmed by its answer.
+    """Apply the facts that a heartbeat repeats, then renew the node's lease.
 
-    Most of them were heard before.
+    The facts come first, because the response acknowledges them. Most are duplicates.
     """
     if rollback.halts_on(turn, event):
         return
@@ -89,12 +92,12 @@ def _fact(turn: Turn, node: Node, fact: Fact) -> Refusal | None:
     state = turn.state
     group_id = state.group_of.get(fact.copy)
     if group_id is None:
-        # A whole copy may stay at an awaited node: its inventory decides. An order now would make
-        # that one an old one.
+        # On an awaited node, the inventory decides whether a complete copy is adopted. Sending an
+        # order now would make that inventory stale.
         if isinstance(fact, Sealed | CopyDone) and not adoption.is_awaited(state, node.name):
             _unknown(turn, node, fact.copy, None)
         return Refusal("StaleReport", f"{fact.copy} is unknown", check="listed")
-    # Readable already: heartbeats repeat every seal.
+    # Fast path for a group that is already readable, because heartbeats repeat every `Sealed`.
     if type(fact) is Sealed and group_id in state.routes:
         return _ALREADY_SEALED
     group = state.groups[group_id]
@@ -113,14 +116,17 @@ def _fact(turn: Turn, node: Node, fact: Fact) -> Refusal | None:
     if isinstance(fact, CopyLost):
         return migration.gone(turn, group, copy, fact.reason)
     assert isinstance(fact, Freed)
-    # A scan finds out whether the object is gone.
+    # This deletion may predate the object's adoption, so let a scan decide whether it is gone.
     if copy.store and copy.role not in (FREEING, INCOMING) and state.restored:
         return Refusal("StaleReport", f"{fact.copy} was adopted after that order", check="legal")
     return migration.gone(turn, group, copy, Reason.NONE if copy.role is FREEING else Reason.LOST)
 
 
 def _has_ended(turn: Turn, group: Group, copy: Copy, fact: CopyDone | CopyFailed) -> Refusal | None:
-    """A copy was made, or was not. What a store has taken was read there again."""
+    """Apply a `CopyDone` or `CopyFailed`, and track whether the shared store involved is readable.
+
+    A completed spill also shows that the store is readable, because the object was read back.
+    """
     state, source = turn.state, authority_of(turn.state.copies[group.id])
     store = source.node if source is not None and source.store and not copy.store else NodeName("")
     if isinstance(fact, CopyDone):
@@ -135,8 +141,10 @@ def _has_ended(turn: Turn, group: Group, copy: Copy, fact: CopyDone | CopyFailed
 
 
 def gives_nothing(turn: Turn, group: Group, owner: Copy, since: int) -> None:
-    """If a store gives nothing for long, what was wanted of it is lost: while it counted, nobody
-    could put it again. What is held, and what nobody asks for, waits for the store.
+    """Declare a requested group's copy lost once its shared store has been unreadable for too long.
+
+    While the copy is recorded, no client can put the group again. Held groups, and groups that are
+    not requested, keep waiting for the store.
     """
     held = owner.id in turn.state.pinned or group.id in turn.state.referred
     if turn.now - since >= turn.config.unreadable_limit_ms and not held:
@@ -144,9 +152,9 @@ def gives_nothing(turn: Turn, group: Group, owner: Copy, since: int) -> None:
 
 
 def _speaks_for(turn: Turn, node: Node, group: Group, copy: Copy) -> bool:
-    """A node answers for its own copies.
+    """Return whether a node may report on a copy.
 
-    For a store's copies, every node that can reach the store answers (rule 7).
+    A node reports on its own copies, and on those in any shared store that it can reach.
     """
     if not copy.store:
         return copy.node == node.name
@@ -166,7 +174,10 @@ def _sealed(turn: Turn, group: Group, copy: Copy, manifest: bytes) -> Refusal | 
 
 
 def _tier(turn: Turn, copy: Copy, tier: Tier) -> None:
-    """A hint: no revision, no version, not persisted."""
+    """Record the tier that a node reports for a copy.
+
+    The tier is only a hint: it is not persisted, and changes neither revision nor version.
+    """
     hints = turn.state.hints
     before = hints.get(copy.id, copy.tier)
     if before is not tier:
@@ -179,13 +190,10 @@ def _tier(turn: Turn, copy: Copy, tier: Tier) -> None:
         turn.state.routes.pop(turn.state.group_of[copy.id], None)
 
 
-# ---- inventories
-
-
 def inventory(turn: Turn, event: Inventory) -> None:
-    """Gather the parts of one snapshot, then compare it.
+    """Collect the parts of a node's inventory, then start comparing it with the records.
 
-    Parts of another snapshot, term or incarnation start over.
+    A part from another snapshot, term or incarnation restarts the collection.
     """
     node = membership.is_current(turn, event.node, event.incarnation)
     if node is None:
@@ -237,9 +245,9 @@ def inventory(turn: Turn, event: Inventory) -> None:
 
 
 def _take_page(turn: Turn, node: Node, event: Inventory) -> None:
-    """Adopt or free the copies of the page that was asked for last.
+    """Adopt or free the copies in the response to the latest `Identify` page.
 
-    After a lost page, the next inventory starts again.
+    If a page is lost, the next inventory restarts the identification.
     """
     link = turn.state.links.get(node.name) or Link()
     if link.pages and (event.term, event.number) == (turn.state.meta.term, link.asked[1]):
@@ -252,12 +260,13 @@ def _take_page(turn: Turn, node: Node, event: Inventory) -> None:
 
 
 def compare_some(turn: Turn, name: NodeName) -> None:
-    """Compare a bite of a whole inventory with the record; the rest follows at the next Ticks.
+    """Compare one batch of a node's full inventory with the records. Later ticks do the rest.
 
-    A bite ends with so many changes, or when it has looked at enough.
+    A batch ends after `housekeeping_items` writes, or once it has examined enough copies.
     """
     state, most = turn.state, turn.config.housekeeping_items
-    # Then all at once: what was adopted and lost since must not come back.
+    # An awaited node is compared in one step, so that a copy that was adopted and then lost cannot
+    # be adopted again.
     awaited = adoption.is_awaited(state, name)
     before, looks = len(turn.persist), LOOKS
     while name in state.comparing:
@@ -269,8 +278,10 @@ def compare_some(turn: Turn, name: NodeName) -> None:
 
 
 def _compare_next(turn: Turn, node: Node, work: Comparison, most: int) -> None:
-    """The next copies in the order of ids: those that are listed, up to the end of a part of the
-    inventory; then what else the part has. The last part speaks for all ids above, too.
+    """Compare the next `limit` recorded copies, in ID order, with one part of the inventory.
+
+    At the end of the part, its unrecorded copies are handled. The last part also covers all higher
+    IDs.
     """
     state = turn.state
     part, last = work.parts[0], len(work.parts) == 1
@@ -288,7 +299,7 @@ def _compare_next(turn: Turn, node: Node, work: Comparison, most: int) -> None:
             or is_unchanged(state, group_id, copy, entries.get(copy_id))
         ):
             continue
-        # Absence counts only if nothing was ordered about the copy after the inventory was taken
+        # Absence counts only if no order about the copy was sent after the inventory was taken
         # (INV-1).
         counts = work.term == state.meta.term and work.number >= state.ordered.get(copy_id, 0)
         _compare(turn, node, state.groups[group_id], copy, entries.get(copy_id), counts)
@@ -312,9 +323,7 @@ def _compare_next(turn: Turn, node: Node, work: Comparison, most: int) -> None:
 
 
 def _compared(turn: Turn, node: Node, work: Comparison) -> None:
-    """The whole inventory is compared: adopt what a restored record lacks, and let the node take
-    new copies.
-    """
+    """Adopt the copies that restored records lack, and mark the node ready for new copies."""
     state = turn.state
     ask: list[CopyId] = []
     if adoption.is_awaited(state, node.name):
@@ -328,22 +337,22 @@ def _compared(turn: Turn, node: Node, work: Comparison) -> None:
             link, seen=max(link.seen, work.number), seen_at=turn.now, ready=not ask
         )
         if not link.ready:
-            state.in_vain.clear()  # from now on it takes copies
+            state.in_vain.clear()  # the node may now be a target for a drain
     if ask:
         adoption.ask(turn, node.name, ask)
 
 
 def _is_current(turn: Turn, node: Node, term: int, number: int) -> bool:
-    """Had the node taken every order that may change what it has when it made this inventory?"""
+    """Return whether a node had received every mutating order when it took this inventory."""
     return term == turn.state.meta.term and number >= adoption.last_change(turn.state, node.name)
 
 
 def _compare(
     turn: Turn, node: Node, group: Group, copy: Copy, entry: InventoryEntry | None, counts: bool
 ) -> None:
-    """Compare one listed copy with its node's entry.
+    """Reconcile one recorded copy with its inventory entry, which is None if the copy is missing.
 
-    Presence always counts; absence and FREEING count only if `counts`.
+    Presence always counts. A missing or FREEING copy counts only if `absence_counts` is set.
     """
     role = copy.role
     if entry is None:
@@ -365,14 +374,15 @@ def _compare(
         if entry.condition is Condition.FREEING and counts:
             migration.end_incoming(turn, group, copy.id, Reason.FAILED)
         return
-    # RESERVED says nothing: the copy was verified after this inventory was taken, and that report
-    # has arrived first. FREEING is final: the node has let the copy go without an order, so it is
+    # A RESERVED entry is outdated: the copy was verified after this inventory, and that report
+    # arrived first. FREEING is final: the node released the copy without an order, so the copy is
     # lost.
     if entry.condition is Condition.FREEING and counts:
         migration.gone(turn, group, copy, Reason.LOST)
 
 
 def _present(turn: Turn, node: Node, group: Group, copy: Copy, entry: InventoryEntry) -> None:
+    """Apply a VERIFIED inventory entry: seal, commit or restore the copy, or drop it as corrupt."""
     if copy.role is INCOMING:
         if group.state is WRITING:
             _sealed(turn, group, copy, entry.manifest)
@@ -391,9 +401,7 @@ def _present(turn: Turn, node: Node, group: Group, copy: Copy, entry: InventoryE
 
 
 def _order_again(turn: Turn, group: Group, copy: Copy) -> None:
-    """The last order about the copy was not taken when the inventory was made: send it again under
-    a new number (rule 7).
-    """
+    """Resend a copy's last order under a new number, because the inventory predates that order."""
     if copy.role is FREEING:
         order_freeing(turn, copy)
     elif copy.role is INCOMING:
@@ -401,7 +409,7 @@ def _order_again(turn: Turn, group: Group, copy: Copy) -> None:
 
 
 def _unknown(turn: Turn, node: Node, copy_id: CopyId, entry: InventoryEntry | None) -> None:
-    """A copy in no record is freed, unless its id is newer than this directory."""
+    """Order a node to free an unrecorded copy, unless the copy's ID proves a rollback."""
     if copy_id.shard != turn.state.meta.shard or _regressed(turn, node.name, copy_id):
         return
     state = turn.state
@@ -411,11 +419,11 @@ def _unknown(turn: Turn, node: Node, copy_id: CopyId, entry: InventoryEntry | No
 
 
 def _regressed(turn: Turn, place: NodeName, copy_id: CopyId) -> bool:
-    """Is the copy newer than this directory? Then the directory's store is an old one: stop, before
-    unknown copies are freed.
+    """Halt the directory if it never issued this copy ID, and return whether it halted.
 
-    It is compared with the revision before this step: what the step itself decides must not make an
-    id look old.
+    Such an ID means that the metadata store is out of date, so unknown copies must not be freed.
+    The ID is compared with the revision before this step, so that the step's own changes cannot
+    make it look old.
     """
     meta = turn.state.meta
     if copy_id.shard != meta.shard or not rollback.was_never_issued(turn.state, copy_id.revision):
@@ -424,12 +432,11 @@ def _regressed(turn: Turn, place: NodeName, copy_id: CopyId) -> bool:
     return True
 
 
-# ---- stores
-
-
 def _scanned(turn: Turn, node: Node, fact: StoreScanned) -> None:
-    """A steward's list of a store's objects, against the record; counts only for the scan that was
-    ordered last. What it lacks is looked for by name before it is lost.
+    """Collect a steward's listing of a shared store, and compare it with the records.
+
+    Only the most recently ordered scan counts. A missing object is looked up by name before it is
+    declared lost.
     """
     state = turn.state
     note = state.scans.get(fact.store)

@@ -1,10 +1,10 @@
-"""A store that was put back from a backup, or begun anew (rule 10): nobody can know what was
-decided since.
+"""Recovery from a restored or blank metadata store, whose later history is unknown.
 
-So nobody goes on from there. Sessions end, nodes register again, and no term, revision, id or
-incarnation is given a second time. What nodes have they know best: their copies leave the records,
-and are adopted when the nodes tell of them (`adopting.py`). Objects in stores stay in the records,
-and those that are newer are adopted, too. Unless the operator wants what is newer freed.
+Nothing continues from the restored state. Sessions end, nodes register again, and no term,
+revision, ID or incarnation is issued twice. Nodes know their own contents best, so their copies
+leave the records and are adopted when the nodes report them (`adoption.py`). Objects in shared
+stores stay recorded, and newer ones are adopted too. The operator can choose to free the newer data
+instead. See "Directory restart and restore" in protocol.md.
 """
 
 from __future__ import annotations
@@ -22,17 +22,18 @@ from pinfold.core.evolve import evolve
 from pinfold.core.ids import EVICTED, INCOMING, REVISION_BITS, Reason
 
 PER_SECOND: Final = 2**19
-"""More changes, and more starts, than there can be in a second. So revisions fit into session ids
-until 2106.
+"""An upper bound on the changes, and on the starts, of a directory per second.
+
+At this rate, revisions fit into session IDs until 2106.
 """
 
 
 def beyond(seconds: int) -> int:
-    """A number above each term and revision that was given until `seconds` after 1970, by whatever
-    store.
+    """Return a number above every term and revision issued before Unix time `seconds`.
 
-    A store counts from 0, or from the `beyond` of its last restore, by less than PER_SECOND a
-    second. So it never gets ahead. Raises WorldError for a clock that is wrong by a lifetime.
+    A metadata store counts from 0, or from this number at its last restore, by less than
+    `REVISIONS_PER_SECOND` per second, so no store overtakes the clock. Raise WorldError if the
+    clock is too far in the future.
     """
     if seconds * PER_SECOND >> REVISION_BITS:
         raise WorldError(
@@ -42,13 +43,16 @@ def beyond(seconds: int) -> int:
 
 
 def floor_at(nanoseconds: int) -> int:
-    """As `beyond`, but exact within a second, and 0 for a clock that is out of range."""
+    """Return the revision floor for a Unix time in nanoseconds, or 0 if the clock is out of range.
+
+    This is `beyond` with sub-second precision.
+    """
     floor = nanoseconds * PER_SECOND // 10**9
     return 0 if floor >> REVISION_BITS else floor
 
 
 def forget(turn: Turn) -> None:
-    """End what others may have gone on with."""
+    """End all sessions and registrations, which may have advanced since the backup."""
     state = turn.state
     for session in tuple(state.sessions):
         sessions.end_session(turn, session)
@@ -66,7 +70,7 @@ def forget(turn: Turn) -> None:
 
 
 def renew_epochs(turn: Turn) -> None:
-    """Callers may have been told of later epochs than those in the records (EPOCH-1)."""
+    """Give every group a new epoch, because clients may have seen later ones (EPOCH-1)."""
     state = turn.state
     for group_id, group in tuple(state.groups.items()):
         renewed = state.groups[group_id] = evolve(
@@ -79,9 +83,10 @@ def renew_epochs(turn: Turn) -> None:
 
 
 def await_all(turn: Turn) -> None:
-    """From now on nodes tell what they have, and stores what has come to them.
+    """Record a restore, so that every node and shared store is awaited and its copies are adopted.
 
-    What was being made then may be all there is.
+    Copies on nodes leave the records. So do INCOMING objects, which may by now be a group's only
+    copy and can then be adopted.
     """
     state = turn.state
     for group_id in tuple(state.groups):
@@ -96,6 +101,6 @@ def await_all(turn: Turn) -> None:
 
 
 def await_nobody(turn: Turn) -> None:
-    """What is in no record is garbage."""
+    """Await no node or store, so that unrecorded copies are freed as garbage."""
     if turn.state.restored.pop(OWN, None) is not None:
         turn.persist.append((effects.RESTORED, OWN, None))

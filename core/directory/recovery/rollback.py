@@ -1,9 +1,9 @@
-"""Detection of a metadata store that was rolled back, for example to a disk snapshot (rule 10).
+"""Detection of a metadata store that was rolled back, for example to a disk snapshot.
 
 A starting directory skips ahead to a revision that its caller derives from the wall clock, so it
 reissues no ID of a lost history. `Mark.skipped` lists the bounds of the skipped ranges in order. An
-ID within one proves a rollback, however late a node reports it. The directory then stops until it
-is restored, instead of freeing the copy as garbage.
+ID within such a range proves a rollback, however late a node reports it. The directory then stops
+until it is restored, instead of freeing the copy as garbage.
 """
 
 from __future__ import annotations
@@ -22,13 +22,16 @@ _UNMARKED: Final = Mark("")
 
 
 def skip_to(state: DirectoryState, floor: int) -> list[effects.Write]:
-    """At the start of a term, continue from revision `floor` if that is ahead."""
+    """Skip ahead to revision `floor` at the start of a term, and return the writes that record it.
+
+    Nothing changes if `floor` is not ahead, or if the directory has halted.
+    """
     own, last = state.marks.get(OWN, _UNMARKED), state.meta.revision
     state.halted = state.halted or own.regressed
     if floor <= last or state.halted:
         return []
     state.meta = evolve(state.meta, revision=floor)
-    # A rebuild has no records that could be stale.
+    # A store that was just restored from nothing has no stale records, so record no skipped range.
     if state.restored == {OWN: Restored(last)} and not state.groups:
         state.restored[OWN] = Restored(floor)
         return [(effects.RESTORED, OWN, state.restored[OWN])]
@@ -37,7 +40,7 @@ def skip_to(state: DirectoryState, floor: int) -> list[effects.Write]:
 
 
 def clear(state: DirectoryState) -> list[effects.Write]:
-    """A restore accepts the IDs of every earlier history."""
+    """Clear the skipped ranges, because a restore accepts the IDs of every earlier history."""
     own = state.marks.get(OWN, _UNMARKED)
     return [_mark(state, Mark(own.cluster))] if own.skipped else []
 
@@ -50,8 +53,10 @@ def was_never_issued(state: DirectoryState, revision: int) -> bool:
 
 
 def halts_on(turn: Turn, event: Heartbeat) -> bool:
-    """A node that kept running through a rollback may be ahead of this term, and would ignore its
-    requests for an inventory.
+    """Halt the directory if a heartbeat proves a rollback, and return whether it is halted.
+
+    A node that kept running through a rollback may be ahead of this term, and would ignore the
+    term's requests for an inventory.
     """
     state = turn.state
     node = state.nodes.get(event.node)
@@ -72,10 +77,10 @@ def halts_on(turn: Turn, event: Heartbeat) -> bool:
 
 
 def halt(turn: Turn, evidence: str) -> None:
-    """Stop for good.
+    """Stop the directory until it is restored.
 
     The reason is persisted, so that automatic restarts neither serve stale records nor age out a
-    range.
+    skipped range.
     """
     state = turn.state
     remedy = "the metadata is out of date. Run `pinfold restore` to recover the newer groups"

@@ -1,4 +1,4 @@
-"""Compares the listing of a shared store with the records, one page at a time (rule 8)."""
+"""Reconciliation of a shared store's listing with the records, one page at a time."""
 
 from __future__ import annotations
 
@@ -15,15 +15,17 @@ from pinfold.core.ids import AUTHORITATIVE, FREEING, NO_COPY, REPLICA, CopyId, N
 from pinfold.core.reports import StoreScanned
 
 SOUGHT_MAX: Final = 2_048
-"""Objects of a store that are asked about at once. Each answer lists the whole store, so that fewer
-questions cost less.
+"""Maximum objects looked up by name in one scan order.
+
+Each response lists the whole store, so fewer and larger lookups cost less.
 """
 
 
 def take_page(turn: Turn, note: ScanNote, fact: StoreScanned) -> None:
-    """Any page can show orphans, but only the last shows what is missing.
+    """Apply one page of a shared store's listing, and order the next scan if it cannot wait.
 
-    A page is repeated until its lookups are done.
+    Any page can reveal orphans, but only the last shows which objects are missing. A page is
+    repeated until its lookups are done.
     """
     state, listing, sought = turn.state, note.listing, dict.fromkeys(note.sought)
     if listing is None or fact.page <= 1:
@@ -51,15 +53,14 @@ def take_page(turn: Turn, note: ScanNote, fact: StoreScanned) -> None:
     state.scans[fact.store] = ScanNote(
         NodeName(""), note.number, note.revision, note.due, listing=rest
     )
-    # A restore or a purge waits for the last page.
+    # Order the next page at once if objects must be looked up, or a restore or purge awaits the
+    # last page.
     if missing or (fact.more and (is_awaited or state.passes)):
         order_scan(turn, fact.store, note.node, note.due, tuple(missing[:SOUGHT_MAX]))
 
 
 def _missing(turn: Turn, listing: Listing, sought: dict[CopyId, None]) -> list[CopyId]:
-    """Drop the unlisted copies that are known to be gone. Returns those to look up by name
-    first.
-    """
+    """Remove the unlisted copies that are known to be gone, and return those to look up by name."""
     state, missing = turn.state, []
     for copy_id, group_id in listing.unseen.items():
         copy = copy_in(state.copies.get(group_id, NO_COPIES), copy_id)
