@@ -1,4 +1,4 @@
-"""One step of the directory in progress: the state, the clock, and what will become the `Ready`."""
+"""The context of one directory step: the state, the clock, and the outputs for the `Ready`."""
 
 from __future__ import annotations
 
@@ -16,12 +16,15 @@ from pinfold.core.ids import NO_COPY, CopyId, GroupId, HoldId, NodeName
 
 SOME: Final = 100
 OF_OTHERS: Final = "groups_of_others"
-"""Counts how often callers have named groups of other tenants."""
+"""Name of the counter of requests that named another tenant's group."""
 
 
 @define
 class Turn:
-    """One step in progress. `now` is directory time (ms); the lists become the `Ready`."""
+    """The inputs and the accumulated outputs of one step.
+
+    `now` is directory time in ms. `persist`, `send` and `reply` become the step's `Ready`.
+    """
 
     state: DirectoryState
     config: DirectoryConfig
@@ -30,17 +33,18 @@ class Turn:
     send: list[Send] = field(factory=list, init=False)
     reply: list[Reply] = field(factory=list, init=False)
     touched: dict[GroupId, None] = field(factory=dict, init=False)
-    """Groups whose record changed: their local invariants are checked, and their waiters answered,
-    at the end of the step.
+    """Groups whose record changed in this step.
+
+    The end of the step checks their per-record invariants and responds to their waiters.
     """
     emptied: list[NodeName] = field(factory=list, init=False)
-    """Places that have no copies any more."""
+    """Nodes and stores that lost their last copy in this step, and purges that completed."""
     revision: int = 0
     tenant: str = ""
-    """The only one whose groups the caller may know of; "": it may know of all."""
+    """The only tenant whose groups the caller may see, or "" if the caller may see all."""
 
     def group(self, group_id: GroupId) -> Group | None:
-        """The group, as the caller may know of it: another tenant's is not there."""
+        """Return a group's record, or None if it is unknown or belongs to another tenant."""
         group = self.state.groups.get(group_id)
         if group is None or not self.tenant or self.tenant == group.spec.key.tenant:
             return group
@@ -48,9 +52,7 @@ class Turn:
         return None
 
     def routes(self, groups: tuple[GroupId, ...]) -> Iterator[Route | None]:
-        """Of each of these groups the route, if it is at rest and one that the caller may know
-        of.
-        """
+        """Yield each group's cached route, or None if it has none or belongs to another tenant."""
         found = map(self.state.routes.get, groups)
         if not self.tenant:
             return found
@@ -61,12 +63,12 @@ class Turn:
         )
 
     def next_revision(self, changes: int = 1) -> int:
-        """The revision of a change that is being made now; of the last one, if there are more."""
+        """Advance the revision by one per change, and return the revision of the last change."""
         self.revision += changes
         return self.revision
 
     def wake(self, at: int) -> None:
-        """A Tick is wanted at `at` (directory time) or earlier."""
+        """Request a `Tick` no later than directory time `at`."""
         if at < self.state.alarm_at:
             self.state.alarm_at = at
 
@@ -75,8 +77,9 @@ class Turn:
         counters[name] = counters.get(name, 0) + by
 
     def order(self, node: NodeName, body: orders.Instruction, copy: CopyId) -> int:
-        """Send an order under the node's next number; 0 when the node is not alive (repair sends it
-        later, rule 8).
+        """Send an order to a node, and return the order's number.
+
+        Return 0 and send nothing if the node is not alive. Reconciliation sends the order later.
         """
         state = self.state
         record = state.nodes.get(node)
@@ -96,7 +99,7 @@ class Turn:
         return number
 
     def holds_on(self, place: CopyId | GroupId) -> tuple[HoldId, ...]:
-        """The live holds on a copy (PIN) or group (REF), in order."""
+        """Return the sorted IDs of the live pins on a copy, or of the live refs on a group."""
         if place not in self.state.holders:
             return ()
         found = (
@@ -105,10 +108,14 @@ class Turn:
         return tuple(sorted(found))
 
     def some_hold_on(self, place: CopyId | GroupId) -> HoldId:
-        """One of them, to be named: the first, if they are not too many to look at."""
+        """Return one hold on a copy or group, to name it in a refusal.
+
+        The result is the lowest ID among the first `HOLD_SAMPLE_MAX` hold records.
+        """
         return min(self._parts_on(min(islice(self.state.holders[place], SOME)), place))
 
     def _parts_on(self, record: HoldId, place: CopyId | GroupId) -> list[HoldId]:
+        """Return the IDs of the holds in one hold record that are on `target`."""
         if record.ordinal >= 0:
             return [record]
         run = self.state.holds[record].run

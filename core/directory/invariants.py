@@ -1,9 +1,10 @@
-"""What must be true of a directory, as named functions (`specs/invariants.md` says where each is
-checked and what breaks it).
+"""The directory's invariants as functions. `specs/invariants.md` lists where each is checked.
 
-Three shapes: `check_group` on one record, after every step that touched it; `check_all` on a whole
-directory, every N steps and at the end of runs; `check_progress` on two states of one directory,
-for what may never go back. Each raises `InvariantViolation` with its id; nobody catches it.
+- `check_group` checks one record, after every step that changed it.
+- `check_all` checks a whole directory, every N steps and at the end of a run.
+- `check_progress` checks that nothing regressed between two states of one directory.
+
+Each raises `InvariantViolation` with the invariant's ID. The exception is never caught.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from pinfold.core.ids import FREEING, NO_COPY, CopyId, GroupId, Reason, Role, St
 def _fail(
     invariant: str, what: str, state: DirectoryState, group_id: GroupId | None = None
 ) -> None:
+    """Raise `InvariantViolation`, with a dump of the group's record if `group_id` is given."""
     story: list[str] = []
     if group_id is not None:
         group = state.groups.get(group_id)
@@ -48,12 +50,11 @@ def _fail(
     raise InvariantViolation(invariant, what, tuple(story))
 
 
-# ---- local to a record
-
-
 def one_authority(state: DirectoryState, g: Group, copies: tuple[Copy, ...]) -> None:
-    """COPY-2: exactly one authoritative copy where the state says so, at the kind of place that the
-    state says.
+    """COPY-2: a readable group has exactly one authoritative copy, and other groups have none.
+
+    That copy is on a node or in a store, as the state implies. A move that lost its source has
+    none.
     """
     found = [copy for copy in copies if copy.role is Role.AUTHORITATIVE]
     carried = g.state in MOVING and g.source == NO_COPY
@@ -70,9 +71,7 @@ def one_authority(state: DirectoryState, g: Group, copies: tuple[Copy, ...]) -> 
 
 
 def one_owner(state: DirectoryState, g: Group, copies: tuple[Copy, ...]) -> None:
-    """OWN-1: the owner of (group, epoch) is the node of the one authoritative copy; nobody else
-    answers for it.
-    """
+    """OWN-1: a group has at most one owner per epoch, the node with its authoritative copy."""
     owners = {
         (copy.node, copy.incarnation)
         for copy in copies
@@ -83,9 +82,9 @@ def one_owner(state: DirectoryState, g: Group, copies: tuple[Copy, ...]) -> None
 
 
 def live_move(state: DirectoryState, g: Group, copies: tuple[Copy, ...]) -> None:
-    """MOVE-1: a move names its two copies, and their roles fit.
+    """MOVE-1: a move's target is INCOMING and its source is AUTHORITATIVE.
 
-    In any other state no move is named.
+    Only a moving group has a source, and only a moving or WRITING group has a target.
     """
     target = copy_in(copies, g.target)
     if (g.state is State.WRITING or g.state in MOVING) != (
@@ -108,26 +107,24 @@ def live_move(state: DirectoryState, g: Group, copies: tuple[Copy, ...]) -> None
 
 
 def readable_is_sealed(state: DirectoryState, g: Group, copies: tuple[Copy, ...]) -> None:
-    """COPY-1: nothing is readable without the manifest hash that its node verified."""
+    """COPY-1: a readable copy's record has the manifest hash that the copy's node verified."""
     if any(is_readable(copy) for copy in copies) and (g.state not in READABLE or not g.manifest):
         _fail("COPY-1", "a readable copy of a group that is not sealed", state, g.id)
 
 
 def ids_are_unique(state: DirectoryState, g: Group, copies: tuple[Copy, ...]) -> None:
-    """COPY-3: a copy id names one holding, is not newer than the revision, and is indexed under its
-    group alone.
-    """
+    """COPY-3: each copy ID is unique, not newer than the revision, and indexed under its group."""
     for copy in copies:
         if copy.id.revision > state.meta.revision or state.group_of.get(copy.id) != g.id:
             _fail(
                 "COPY-3", f"{copy.id} is newer than the directory or indexed elsewhere", state, g.id
             )
     if len({copy.id for copy in copies}) != len(copies):
-        _fail("COPY-3", "a copy id twice in one list", state, g.id)
+        _fail("COPY-3", "a copy ID appears twice in one record", state, g.id)
 
 
 def held_is_not_freed(state: DirectoryState, g: Group, copies: tuple[Copy, ...]) -> None:
-    """USE-1, MOVE-2: a copy with a hold is not FREEING; only copies that keep bytes can be
+    """USE-1, MOVE-2: a pinned copy is never FREEING. INCOMING and FREEING copies are never
     absent.
     """
     for copy in copies:
@@ -138,13 +135,13 @@ def held_is_not_freed(state: DirectoryState, g: Group, copies: tuple[Copy, ...])
 
 
 def numbers_rise(state: DirectoryState, g: Group, copies: tuple[Copy, ...]) -> None:
-    """EPOCH-1: an epoch is a revision that has been; the version counts changes."""
+    """EPOCH-1: the epoch does not exceed the current revision, and the version is at least 1."""
     if not 0 <= g.epoch <= state.meta.revision or g.version < 1:
         _fail("EPOCH-1", f"epoch {g.epoch} at revision {state.meta.revision}", state, g.id)
 
 
 def leaving_is_there(state: DirectoryState, g: Group, copies: tuple[Copy, ...]) -> None:
-    """HOLD-1: an evict waits only for a group that can be read, or that is being written."""
+    """HOLD-1: only a readable or WRITING group can have a deferred eviction."""
     if g.leaving and g.state in (State.EVICTING, State.EVICTED):
         _fail("HOLD-1", f"leaving in {g.state.name}", state, g.id)
 
@@ -162,7 +159,7 @@ LOCAL: Final = (
 
 
 def check_group(state: DirectoryState, group_id: GroupId) -> None:
-    """All invariants that one record can show. A record that was forgotten shows none."""
+    """Check all per-record invariants of one group. A deleted record passes."""
     group = state.groups.get(group_id)
     if group is not None:
         copies = state.copies.get(group_id, NO_COPIES)
@@ -170,11 +167,8 @@ def check_group(state: DirectoryState, group_id: GroupId) -> None:
             check(state, group, copies)
 
 
-# ---- the whole directory
-
-
 def space_adds_up(state: DirectoryState, config: DirectoryConfig) -> None:
-    """CAP-1, directory side: used = sum over listed copies, and not above capacity."""
+    """CAP-1: the slots in use at each location equal the sum of its copies and fit its capacity."""
     used: dict[Any, int] = {}
     for copies in state.copies.values():
         for copy in copies:
@@ -197,8 +191,9 @@ def space_adds_up(state: DirectoryState, config: DirectoryConfig) -> None:
 
 
 def holds_add_up(state: DirectoryState, config: DirectoryConfig) -> None:
-    """HOLD-1, HOLD-2: counts equal live records; each names what is in a record; each has a live
-    session.
+    """HOLD-1, HOLD-2: the hold counts match the live hold records.
+
+    Each hold also names a recorded copy or group, and has a live session or is being released.
     """
     pins: dict[Any, int] = {}
     refs: dict[Any, int] = {}
@@ -234,18 +229,23 @@ def holds_add_up(state: DirectoryState, config: DirectoryConfig) -> None:
 
 
 def answers_add_up(state: DirectoryState, config: DirectoryConfig) -> None:
-    """ONCE-1: each session keeps exactly the answers from `low` to its last applied number; none
-    asks for that number again.
+    """ONCE-1: each session stores exactly the responses from `low` to its last applied command.
+
+    No stored response is a refusal that tells the client to retry the same sequence number.
     """
     for session, (applied, low) in state.progress.items():
         if session not in state.sessions:
             _fail("ONCE-1", f"progress of a session {session} that has ended", state)
         if any((session, number) not in state.answers for number in range(low, applied + 1)):
-            _fail("ONCE-1", f"session {session} lacks an answer between {low} and {applied}", state)
+            _fail(
+                "ONCE-1",
+                f"session {session} lacks a stored response between {low} and {applied}",
+                state,
+            )
     if len(state.answers) != sum(
         applied + 1 - low for applied, low in state.progress.values() if applied
     ):
-        _fail("ONCE-1", "answers outside of every window", state)
+        _fail("ONCE-1", "a stored response is outside its session's window", state)
     for (asker, number), answered in state.answers.items():
         if isinstance(answered.answer, Refused) and answered.answer.refusal.reason in DOOR:
             reason = answered.answer.refusal.reason
@@ -258,9 +258,9 @@ def answers_add_up(state: DirectoryState, config: DirectoryConfig) -> None:
 
 
 def indexes_agree(state: DirectoryState, config: DirectoryConfig) -> None:
-    """DUR-1: the indexes are what a restart would rebuild from the store.
+    """DUR-1: the indexes equal those that a restart would rebuild from the metadata store.
 
-    Soft tables name only copies and groups that are in a record; otherwise they would grow without
+    Soft state refers only to recorded copies, groups and nodes. Otherwise it would grow without
     bound.
     """
     at: dict[Any, dict[Any, Any]] = {}
@@ -305,8 +305,11 @@ def indexes_agree(state: DirectoryState, config: DirectoryConfig) -> None:
             _sums([claim for waiting in state.deferred.values() for claim in waiting.claims]),
             state.claimed,
         ),
-        "in_order": (sorted(state.groups), [group for part in state.in_order for group in part]),
-        "listed": (
+        "sorted_groups": (
+            sorted(state.groups),
+            [group for part in state.in_order for group in part],
+        ),
+        "sorted_copies": (
             {place: sorted(there) for place, there in at.items()},
             {place: list(chain.from_iterable(parts)) for place, parts in state.listed.items()},
         ),
@@ -337,11 +340,11 @@ def indexes_agree(state: DirectoryState, config: DirectoryConfig) -> None:
             _sums([one for left in unsettled.values() for one in left.leaving]),
             state.leaving,
         ),
-        "taken": (
+        "tenant_slots": (
             _sums([(state.groups[g].spec.key.tenant, slots) for g, (slots, _) in charged.items()]),
             state.taken,
         ),
-        "records": (
+        "tenant_records": (
             _sums([(state.groups[g].spec.key.tenant, count) for g, (_, count) in charged.items()]),
             state.records,
         ),
@@ -367,9 +370,10 @@ def indexes_agree(state: DirectoryState, config: DirectoryConfig) -> None:
 
 
 def _order_agrees(state: DirectoryState, config: DirectoryConfig) -> None:
-    """The eviction order follows from records, holds and statistics.
+    """DUR-1: the eviction order matches the records, holds and access statistics.
 
-    A tenant's own index starts with its first priority.
+    A tenant without a quota is exempt, because its own index starts only with its first group that
+    has a priority.
     """
     entries: dict[Any, list[Any]] = {}
     for scope, rank in chain.from_iterable(state.ranks.values()):
@@ -396,7 +400,7 @@ def _order_agrees(state: DirectoryState, config: DirectoryConfig) -> None:
 
 
 def _may_be_pinned(g: Group, c: Copy) -> bool:
-    """What the law says of the only copy of a group."""
+    """Return whether the transition table allows a pin on the only copy of a group."""
     row, known = find(g, On.PIN, c), Known(0, readable=int(is_readable(c)))
     return row is not None and all(check.says(g, c, known) for check in row.checks)
 
@@ -413,9 +417,7 @@ def _sums(slots: Collection[tuple[str, int]]) -> Counter[str]:
 
 
 def leases_end_as_fixed(state: DirectoryState, config: DirectoryConfig) -> None:
-    """DUR-1: each session and each living node has a lease that is counted, and one that a start
-    has fixed ends then.
-    """
+    """DUR-1: each session and live node has a tracked lease, which matches any persisted expiry."""
     living = {name for name, node in state.nodes.items() if node.alive}
     _leases_of("session", set(state.sessions), state.session_due, state.session_leases, state)
     _leases_of("node", living, state.node_due, state.node_leases, state)
@@ -431,7 +433,7 @@ def _leases_of(
     if not fixed.keys() <= holders:
         _fail("DUR-1", f"a lease is persisted for an unknown {kind}", state)
     if state.last_now is None:
-        return  # before its start a directory counts nothing
+        return  # leases are not tracked until the directory has started
     if holders != counted.keys():
         _fail("DUR-1", f"the tracked {kind} leases differ from the records", state)
     for key, lease in fixed.items():
@@ -447,19 +449,17 @@ WHOLE: Final = (space_adds_up, holds_add_up, answers_add_up, indexes_agree, leas
 
 
 def check_all(state: DirectoryState, config: DirectoryConfig) -> None:
-    """Every record and the whole."""
+    """Check the invariants of every record, then those of the whole directory."""
     for group_id in state.groups:
         check_group(state, group_id)
     for check in WHOLE:
         check(state, config)
 
 
-# ---- two states of one directory
-
-
 def check_progress(before: DirectoryState, after: DirectoryState) -> None:
-    """EPOCH-1, HOLD-1, COPY-3, MOVE-1, MOVE-2, DUR-1: what may never go back, or be given up,
-    between two states of one store, restarts included.
+    """Check that nothing regressed between two states of one metadata store, even across restarts.
+
+    Covers EPOCH-1, OWN-1, HOLD-1, COPY-3, MOVE-1, MOVE-2 and DUR-1.
     """
     for name in ("term", "revision", "clock_ms"):
         if getattr(after.meta, name) < getattr(before.meta, name):
@@ -483,7 +483,7 @@ def check_progress(before: DirectoryState, after: DirectoryState) -> None:
             and not later.leaving
             and later.state not in (State.EVICTING, State.EVICTED)
         ):
-            _fail("HOLD-1", "an accepted evict is forgotten", after, group_id)
+            _fail("HOLD-1", "a deferred eviction was dropped", after, group_id)
         if later.epoch == group.epoch and (
             later.state is not group.state or _owner(before, group_id) != _owner(after, group_id)
         ):
@@ -509,8 +509,9 @@ def check_progress(before: DirectoryState, after: DirectoryState) -> None:
 
 
 def _is_missed(state: DirectoryState, copy_id: CopyId, copy: Copy | None) -> bool:
-    """Copies from before a restore may come back once: as long as their node or store has not told
-    all that it has.
+    """Return whether a copy from before a restore may reappear in the records.
+
+    The copy may return once, until its node or store has reported all of its contents.
     """
     last = state.restored.get(OWN)
     return (
@@ -522,7 +523,7 @@ def _is_missed(state: DirectoryState, copy_id: CopyId, copy: Copy | None) -> boo
 
 
 def _leases_stay_fixed(was: dict[Any, Lease], now: dict[Any, Lease], state: DirectoryState) -> None:
-    """No start gives a lease more than an earlier one has."""
+    """DUR-1: a restart never changes a lease expiry that an earlier start persisted."""
     for key, lease in was.items():
         if now.get(key, lease) != lease:
             _fail(
@@ -535,9 +536,9 @@ def _leases_stay_fixed(was: dict[Any, Lease], now: dict[Any, Lease], state: Dire
 def _heirs_are_kept(
     before: DirectoryState, after: DirectoryState, group: Group, later: Group
 ) -> None:
-    """A group is not LOST while an intact copy is there.
+    """MOVE-1, MOVE-2: a group is never reported LOST while it has an intact copy.
 
-    While nothing can be read, no intact copy is freed.
+    No intact copy is freed while the group has no readable copy.
     """
     was = {copy.id: copy for copy in before.copies[group.id] if can_be_heir(group, copy)}
     copies = after.copies[group.id]

@@ -1,15 +1,14 @@
-"""The directory state machine: the metadata of one shard, including ownership, holds and
-migrations.
+"""The directory state machine: one shard's metadata, including ownership, holds and migrations.
 
-    directory = Directory(config, Directory.blank(store_id))      # or Directory.load(config, store.load())
-    ready = directory.step(event, now)                             # now: the caller's monotonic clock, ms
+    directory = Directory(config, Directory.blank(store_id))  # or Directory.load(store.load())
+    ready = directory.step(event, now)  # now: the caller's monotonic clock, in ms
 
 1. Steps are atomic: checks run before any change, and a refused event changes nothing (REFUSE-1).
 2. Only `ledger.py` changes a group's record, and only through a transition of `table.py`.
-3. All durable state is in `Ready.persist`. The rest is soft state, which a restart may lose (rule
-   10).
-4. Directory time advances by at most `max_step_ms` per step and is persisted with each commit (rule
-   10).
+3. All durable state is in `Ready.persist`. The rest is soft state, which a restart may lose.
+4. Directory time advances by at most `max_step_ms` per step and is persisted with each commit.
+
+See "Directory restart and restore" in protocol.md.
 """
 
 from __future__ import annotations
@@ -54,8 +53,6 @@ class Directory:
         self.state = state
         self._steps = 0
 
-    # ---- birth
-
     @staticmethod
     def blank(store_id: str, shard: int = 0, shards: int = 1) -> DirectoryState:
         """Return the state of a new metadata store. Call `start` to begin the first term."""
@@ -63,13 +60,14 @@ class Directory:
             raise ValueError(
                 f"shard {shard} of {shards}: shards are numbered from 0, at most {SHARDS_MAX}"
             )
-        # The clock begins at 1: a copy's `due` of 0 means none.
+        # The clock starts at 1, because a copy's `due` of 0 means no deadline.
         return DirectoryState(Meta(store_id, shard, shards, 0, 0, 1))
 
     @staticmethod
     def load(tables: dict[str, dict[Any, Any]]) -> DirectoryState:
-        """Load from a metadata store's tables, with rebuilt indexes and empty soft state
-        (DUR-1).
+        """Build the state from a metadata store's tables (DUR-1).
+
+        The indexes are rebuilt, and the soft state is empty.
         """
         meta = tables.get(effects.META, {}).get(effects.META)
         if not isinstance(meta, Meta):
@@ -91,7 +89,7 @@ class Directory:
             group = groups[group_id] = record.group
             there = copies[group_id] = record.copies
             spec = group.spec
-            group.id = spec.group = group_id  # one object for all
+            group.id = spec.group = group_id  # share one ID object to save memory
             if spec.request or spec.block_ids:
                 indexes.index(state, group)
             if spec.parent is not None or spec.priority:
@@ -136,13 +134,13 @@ class Directory:
         return state
 
     def start(self, now: int, claimed: int = 0, cluster: str = "", floor: int = 0) -> Ready:
-        """Begin a new term, which is persisted before any message is sent. Leases are reset to
-        their full length, once.
+        """Begin a new term, which is persisted before any message is sent.
 
-        `claimed` is the highest term ever claimed at the store (`MetadataStore.term`), which
-        exceeds the recorded term if a process crashed before its first commit. `cluster` sets the
-        cluster ID if there is none yet. Revisions continue from `floor`, if that is higher. Derive
-        it from the wall clock to detect a rolled-back store (`restoring.floor_at`).
+        Leases are reset to their full length, once. `claimed` is the highest term ever claimed at
+        the store (`MetadataStore.term`), which exceeds the recorded term if a process crashed
+        before its first commit. `cluster` sets the cluster ID if there is none yet. Revisions
+        continue from `floor`, if that is higher. Derive it from the wall clock to detect a
+        rolled-back store (`restoration.floor_at`).
         """
         state = self.state
         meta = state.meta
@@ -180,7 +178,7 @@ class Directory:
         """Like `start`, for a store restored from a backup or a blank one.
 
         Fences all earlier sessions and registrations. `beyond` must exceed every revision issued so
-        far (`restoring.beyond`). With `adopt`, unrecorded data on nodes and shared stores is
+        far (`restoration.beyond`). With `adopt`, unrecorded data on nodes and shared stores is
         recovered; otherwise it is freed.
         """
         cleared = rollback.clear(self.state)
@@ -208,8 +206,6 @@ class Directory:
         """Return an independent directory in the same state."""
         return Directory(self.config, self.state.copy())
 
-    # ---- the door
-
     def step(self, event: DirectoryEvent, now: int) -> Ready:
         """Apply one event at `now` (the caller's monotonic clock, in ms) and return its effects."""
         state = self.state
@@ -217,7 +213,7 @@ class Directory:
             return NOTHING
         handler = _HANDLERS.get(type(event))
         if handler is None:
-            raise TypeError(f"a directory does not take {type(event).__name__}")
+            raise TypeError(f"a directory cannot handle {type(event).__name__}")
         meta = state.meta
         last = state.last_now
         elapsed = 0
@@ -260,9 +256,6 @@ class Directory:
             invariants.check_all(self.state, self.config)
 
 
-# ---- commands
-
-
 _MAY_RESUME: Final = (Tick, reports.Report, reports.Heartbeat)
 
 
@@ -276,9 +269,9 @@ def _resume(turn: Turn) -> None:
 
 
 def _command(turn: Turn, command: Command, *, may_wait: bool = True) -> None:
-    """Exactly once, in order: see `sessions.py`.
+    """Apply a command exactly once and in sequence order (see `sessions.py`).
 
-    The answer is stored in the commit of the effect (ONCE-1).
+    The response is stored in the same commit as the command's effect (ONCE-1).
     """
     meta = turn.state.meta
     admitted = sessions.admit(turn, command)
@@ -316,7 +309,7 @@ def _command(turn: Turn, command: Command, *, may_wait: bool = True) -> None:
 
 
 def apply(turn: Turn, session: SessionId, hold: HoldId, body: Body) -> ItemAnswer:
-    """One command body: an answer, and its change; or a refusal, and none."""
+    """Apply one command body and return its response. A refusal changes nothing."""
     answer = validation.too_long(turn.config, body) or _BODIES[type(body)](
         turn, session, hold, body
     )
@@ -355,9 +348,9 @@ _BODIES: Final[dict[type, Callable[[Turn, SessionId, HoldId, Any], ItemAnswer | 
 def apply_batch(
     turn: Turn, session: SessionId, first: HoldId, batch: Batch
 ) -> BatchAnswer | Refused:
-    """One number, one commit; items in order, each with its own answer.
+    """Apply a batch's items in order, under one sequence number and in one commit.
 
-    Hold ordinals rise over the whole batch.
+    Each item gets its own response. Hold ordinals increase across the whole batch.
     """
     if len(batch.items) > turn.config.batch_items:
         return Refused(
@@ -377,6 +370,8 @@ def apply_batch(
 
 
 def _query(answer: Callable[[Turn, Any], Any]) -> Callable[[Turn, Any], None]:
+    """Wrap a query handler so that it validates the query and sends the response."""
+
     def handle(turn: Turn, event: Any) -> None:
         refusal = validation.too_long(turn.config, event)
         sessions.told(
@@ -390,7 +385,11 @@ def _query(answer: Callable[[Turn, Any], Any]) -> Callable[[Turn, Any], None]:
 
 
 def _for_tenant(turn: Turn, event: ForTenant) -> None:
-    """Two tenants may have a session `job` each. No tenant's name has a slash."""
+    """Dispatch an event on behalf of one tenant.
+
+    Session names get the prefix `tenant/`, so that two tenants can use the same name. The prefix is
+    unambiguous, because a tenant's name has no slash.
+    """
     said = event.event
     turn.tenant = event.tenant
     if isinstance(said, commands.OpenSession) and said.name:

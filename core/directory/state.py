@@ -1,10 +1,11 @@
 """The directory's records, and the tables that hold them.
 
-Records are treated as frozen: a change is a new record, swapped in. So a state is copied by copying
-dicts, compared by comparing them, and restored from what the store gives back. `DirectoryState` has
-three parts: **durable** (all of it is in the store), **indexes** (derived from that, rebuilt at
-load) and **soft** state (leases, orders' numbers, inventories, statistics: what a restart may
-forget, rule 10).
+Records are treated as immutable: a change replaces the record. A state can therefore be copied and
+compared through its dicts, and restored from the metadata store. `DirectoryState` has three parts:
+
+- Durable state, all of which is in the metadata store.
+- Indexes, which are derived from the durable state and rebuilt at load.
+- Soft state, which a restart may lose: lease renewals, order numbers, inventories and statistics.
 """
 
 from __future__ import annotations
@@ -47,23 +48,22 @@ from pinfold.core.plain import added
 from pinfold.core.reports import InventoryEntry, StoreScanned, Symptom, TierFill
 
 FORMAT: Final = 7
-"""Version of the record shapes below; stores write it beside every record."""
+"""Version of the record formats below. Metadata stores write it with every record."""
 
 Owner = SessionId | str
-"""Whose a hold is: all sessions' of one name, or a nameless session's."""
-
-
-# ---- durable records
+"""The owner of a hold: a name that sessions share, or the ID of an unnamed session."""
 
 
 @define
 class Copy:
-    """One holding of a group's bytes. `incarnation` is its node's when it was reserved or last
-    counted again.
+    """One copy of a group's data, on a node or in a shared store.
 
-    `due` (directory clock, ms): INCOMING: when the making of it is given up; RETIRING: when its
-    grace ends; absent: when it is dropped for good; else 0. `tier` is the wish it was made with.
-    `slots` count at `node` until the copy leaves (CAP-1).
+    - `incarnation`: the node's incarnation when the copy was reserved or last returned from
+      absence.
+    - `tier`: the tier that was requested for the copy.
+    - `slots`: the space that counts at `node` until the copy leaves the record (CAP-1).
+    - `due`: a deadline in directory time (ms), or 0 for none. At that time an INCOMING copy is
+      aborted, a RETIRING copy's grace period ends, and an absent copy is dropped permanently.
     """
 
     id: CopyId
@@ -79,13 +79,17 @@ class Copy:
 
 @define
 class Group:
-    """The fixed-shape part of a group's record; its copies are listed beside it.
+    """The fixed-size part of a group's record. The list of copies is kept separately.
 
-    `epoch` (EPOCH-1) is the revision of the last ownership or lifecycle decision, `version` rises
-    with any change. `target` is the copy that is to become authoritative: the writer's in WRITING,
-    the move's in MIGRATING_*, else NO_COPY. `source` is the live move's source; NO_COPY when there
-    is no move, or when the source was lost under it. `failures` and `move_after` (directory clock,
-    ms) space the moves of one group.
+    - `epoch`: the revision of the last ownership or lifecycle decision (EPOCH-1).
+    - `version`: increases with every change.
+    - `target`: the copy that is to become authoritative: the writer's in WRITING, the move's in
+      MIGRATING_*, and otherwise NO_COPY.
+    - `source`: the source of the move in progress. NO_COPY if there is no move or its source was
+      lost.
+    - `leaving`: an eviction is deferred until the write and all holds end.
+    - `created`: the revision at which the current content began. Older copies may hold other bytes.
+    - `failures`, `move_after` (directory time, ms): the backoff between the group's moves.
     """
 
     id: GroupId
@@ -107,25 +111,26 @@ class Group:
 
 @define
 class GroupRecord:
-    """A group as it is stored."""
+    """A group and its copies, as persisted in the metadata store."""
 
     group: Group
     copies: tuple[Copy, ...]
     used: int = added(0)
-    """The revision at the last use that was saved (`usage.py`)."""
+    """The revision of the group's last persisted use (see `usage.py`), or 0 for none."""
 
 
 @define
 class Hold:
-    """`lost`: it has ended, and stays as a record until its holder has heard (rule 2).
+    """A pin on a copy, a ref on a group, or a run of pins (see Holds in protocol.md).
 
-    `copy` NO_COPY for a REF. `name`: that of the session that has taken it. `deaf`: the sessions of
-    that name that have yet to hear.
-
-    `run`: the copies that one `PinPrefix` has pinned. Part i is the hold
-    `(session, sequence, first + i)`; the record has the id `(session, sequence, ~first)`, no group
-    and no copy. A part that has ended is NO_COPY; one that was lost has a record of its own
-    (`holds.py`).
+    - `copy`: the pinned copy, or NO_COPY for a ref.
+    - `lost`: the hold has ended, and its record stays until the holder acknowledges the loss.
+    - `name`: the name of the session that took the hold.
+    - `deaf`: the sessions of that name that have not yet acknowledged the loss.
+    - `run`: the copies that one `PinPrefix` pinned. Part i is the hold
+      `(session, sequence, first + i)`. The record itself has the ID `(session, sequence, ~first)`,
+      no group and no copy. An ended part is NO_COPY, and a lost part gets its own record (see
+      `holds.py`).
     """
 
     id: HoldId
@@ -145,10 +150,10 @@ class Hold:
 
 @define
 class Session:
-    """A lease.
+    """A client's session and the length of its lease.
 
-    Its last applied number is that of its newest stored answer, 0 when it has none (the newest is
-    always kept).
+    The last applied sequence number is not a field. It is that of the newest stored response, which
+    is always kept, or 0 if there is none.
     """
 
     id: SessionId
@@ -166,8 +171,8 @@ class Session:
 class Node:
     """A registered node.
 
-    `alive` ends when its lease lapses; `incarnation` is given at registration, idempotent by
-    `boot`.
+    `alive` becomes False when the lease expires. `incarnation` is assigned at registration, which
+    is idempotent for one `boot`.
     """
 
     name: NodeName
@@ -179,18 +184,18 @@ class Node:
     alive: bool = True
     draining: bool = False
     group_slots: int = 0
-    """The largest group that it takes; 0: any."""
+    """Size of the largest group that the node accepts, or 0 for no limit."""
     copies_max: int = added(0)
     host: str = added("")
     retired: bool = added(False)
-    """It was drained and empty when its lease ended, so no purge waits for it."""
+    """The node was drained and empty when its lease ended, so no purge waits for it."""
 
 
 @define
 class Lease:
-    """Of a session or node that was not heard since a start.
+    """The persisted lease of a session or node that has not renewed since a directory start.
 
-    `due` (directory clock, ms): when it is over (`leases.py`).
+    `due` is the expiry, in directory time (ms). See `leases.py`.
     """
 
     due: int
@@ -198,9 +203,11 @@ class Lease:
 
 @define
 class Mark:
-    """That the folder of a node or store (the key is its name) bears the mark of `cluster`; "" for
-    a node without a folder: it has been here, that is all. Under OWN: which cluster this is, and
-    the evidence of rollbacks (`rollback.py`).
+    """A record that the folder of a node or store is marked with the ID of `cluster`.
+
+    The key is the name of the node or store. For a node without a folder, `cluster` is "", and the
+    record shows only that the node has registered. The record under `SELF_KEY` holds this cluster's
+    ID and the evidence of rollbacks (see `rollback.py`).
     """
 
     cluster: str
@@ -210,9 +217,10 @@ class Mark:
 
 @define
 class Restored:
-    """Under OWN: the revision of the last restore.
+    """The revision of the last restore, stored under `SELF_KEY`.
 
-    Under the name of a node or store: the same, once it has told all that it has (`adopting.py`).
+    The same record is stored under the name of each node or store that has since reported all of
+    its contents (see `adoption.py`).
     """
 
     revision: int
@@ -220,10 +228,11 @@ class Restored:
 
 @define
 class Purged:
-    """A purge (`purging.py`).
+    """The durable record of a purge (see `purging.py`).
 
-    `last`: copies with a later id are not old; 0: not all groups are given up yet. `gone`: no byte
-    of them is left.
+    - `last`: the highest revision in the ID of a purged copy, or 0 while groups are still being
+      evicted.
+    - `gone`: all purged data has been deleted.
     """
 
     tenant: str
@@ -238,9 +247,9 @@ OWN: Final = NodeName("")
 
 @define
 class Meta:
-    """A store has exactly one of these.
+    """The directory's identity and counters. A metadata store has exactly one such record.
 
-    `clock_ms` is directory time (rule 10), `revision` the last applied command's.
+    `clock_ms` is directory time, and `revision` is that of the last applied change.
     """
 
     store_id: str
@@ -265,18 +274,25 @@ RECORD_TYPES: Final[dict[str, type]] = {
     effects.PURGES: Purged,
     effects.TENANTS: TenantLimits,
 }
-"""What each table holds. Keys: META "meta"; GROUPS group id; HOLDS hold id; SESSIONS session id;
-ANSWERS (session, sequence); NODES name; SESSION_LEASES session id; NODE_LEASES name; MARKS and
-RESTORED name, or OWN; PURGES `purging.name_of`; TENANTS name.
+"""The record type of each table. The keys of the tables are:
+
+- META: "meta"
+- GROUPS, HOLDS: the group ID, the hold ID
+- SESSIONS, SESSION_LEASES: the session ID
+- ANSWERS: (session, sequence)
+- NODES, NODE_LEASES, TENANTS: the name
+- MARKS, RESTORED: the name of a node or store, or `SELF_KEY`
+- PURGES: the result of `purging.make_purge_id`
 """
 
 
-# ---- soft state
-
-
 Access = tuple[int, int, int, int, int, int]
-"""Statistics of one group: the serial number and the time (ms) of its last use; its uses; its value
-(`Candidate.value`); the bonus within that value; and the chain lookups that have named it.
+"""Access statistics of one group, by position:
+
+- 0, 1: the serial number and the time (ms) of the last use
+- 2: the number of uses
+- 3, 4: the value (`Candidate.value`), and the bonus within that value
+- 5: the number of chain lookups that named the group
 """
 UNUSED: Final[Access] = (0, 0, 0, 0, 0, 0)
 Scope = NodeName | tuple[NodeName, str] | tuple[()]
@@ -285,8 +301,9 @@ Rank = tuple[Any, ...]
 
 @define
 class Deferred:
-    """A session's commands in order, of which the first waits until `due` for the slots that it
-    `claims` (`admission.py`).
+    """A session's queued commands, in order (see `admission.py`).
+
+    The first command waits until `due` for the slots in `claims`.
     """
 
     commands: tuple[Command, ...]
@@ -298,8 +315,9 @@ class Deferred:
 
 @define
 class Heat:
-    """A node's read load at time `at`, and the rates of its hottest groups, hottest first: all
-    reads, and served ones.
+    """A node's read load at time `at`, and the read rates of its hottest groups.
+
+    `rates` is ordered hottest first. Each value holds the rates of all reads and of served reads.
     """
 
     at: int
@@ -309,8 +327,10 @@ class Heat:
 
 @define
 class Hot:
-    """A group with automatic replicas: the rate that earned them, when it was last warm, and their
-    slots.
+    """A group with automatic replicas.
+
+    `rate` is the read rate that triggered them, `warm_at` the last time that the group was warm,
+    and `slots` their total size.
     """
 
     rate: int
@@ -320,29 +340,26 @@ class Hot:
 
 @define
 class Unsettled:
-    """What time or housekeeping has yet to do about one group, and what waits for that.
-
-    `indexes.py` keeps it.
-    """
+    """The pending deadlines and background work of one group, maintained by `indexes.py`."""
 
     due: tuple[tuple[int, CopyId], ...] = ()
-    """Copies that time will end or free, with their `due`."""
+    """Copies that will be aborted, dropped or freed at a deadline, as (deadline, copy ID)."""
     coming: tuple[NodeName, ...] = ()
-    """Where copies of it are being made."""
+    """The locations of the group's INCOMING copies."""
     leaving: tuple[tuple[NodeName, int], ...] = ()
-    """Slots on their way out, with their place."""
+    """Slots that are about to become free, as (location, slots)."""
     unfreed: tuple[tuple[NodeName, CopyId], ...] = ()
-    """FREEING copies at stores."""
+    """FREEING copies in shared stores, as (store, copy ID)."""
     source: NodeName = NodeName("")
-    """Where the source of its live move lies."""
+    """The location of the source of the move in progress, or "" for none."""
     writer: SessionId = SessionId(0)
     ends: bool = False
-    """Nothing is in the way of its evict, or of its end."""
+    """The deferred eviction can proceed now, or the EVICTED record can be deleted."""
 
 
 @define
 class Waiter:
-    """One `Await` that waits."""
+    """A pending `Await` request."""
 
     client: Peer
     token: str
@@ -355,9 +372,10 @@ class Waiter:
 
 @define
 class Link:
-    """What is known of one node in this term.
+    """The directory's soft state about one node in the current term.
 
-    `seen` is the last order that the node says it took, `seen_at` since when.
+    `seen` is the last order number that the node acknowledged, and `seen_at` is when it did so.
+    `ready` means that a full inventory has been reconciled, so the node can receive new copies.
     """
 
     seen: int = 0
@@ -366,18 +384,21 @@ class Link:
     tiers: tuple[TierFill, ...] = ()
     stuck: tuple[str, ...] = ()
     asked: tuple[int, int] = (0, 0)
-    """The last `Identify`, behind the last order before it that was none (`adopting.py`)."""
+    """Two order numbers: the last order that was not `Identify`, and the last `Identify`.
+
+    See `adoption.last_mutating_order`.
+    """
     strange: bool = False
-    """Its last whole inventory had copies that are in no record, and are to be freed."""
+    """The node's last full inventory had unrecorded copies, which are to be freed."""
     symptoms: tuple[Symptom, ...] = ()
     pages: tuple[tuple[CopyId, ...], ...] = ()
-    """Unknown copies that the node has yet to be asked about."""
+    """Pages of unrecorded copies that the node has yet to be asked to identify."""
     demands: tuple[tuple[str, int, int], ...] = ()
 
 
 @define
 class Parts:
-    """An inventory that is arriving in parts."""
+    """The parts of a node's inventory that have arrived so far."""
 
     incarnation: int
     term: int
@@ -388,11 +409,13 @@ class Parts:
 
 @define
 class Comparison:
-    """A whole inventory that is being compared with the record, a bite at each Tick: what is left
-    of it, in the order of ids.
+    """The remainder of a full inventory that is being reconciled, one batch per `Tick`.
 
-    `after`: the last copy that was compared. `unknown`: what a restored record lacks. `current`:
-    see `adopting.take`.
+    - `current`: the node had received every order when it took the inventory (see
+      `adoption.adopt_unknown_copies`).
+    - `parts`: the remaining entries, in copy ID order.
+    - `after`: the last copy that was compared.
+    - `unknown`: entries that the restored records lack.
     """
 
     term: int
@@ -405,7 +428,7 @@ class Comparison:
 
 @define
 class Listing:
-    """Progress of a scan of several pages.
+    """The progress of a shared-store scan that has several pages.
 
     Every page is judged by the order `number` and the `revision` of the first.
     """
@@ -414,16 +437,16 @@ class Listing:
     number: int
     revision: int
     unseen: dict[CopyId, GroupId]
-    """Recorded copies that no page has listed. Shrinks in place."""
+    """Recorded copies that no page has listed yet. Updated in place."""
     page: int = 1
     is_tidy: bool = True
 
 
 @define(frozen=True)
 class ScanNote:
-    """A scan that was ordered: from which node, under which number, at which revision.
+    """The last scan ordered for a shared store: its steward, order number and revision.
 
-    `node` is "" once the result has come; `due` is when the next one is ordered.
+    `node` is "" once the result has arrived. `due` is the time of the next scan.
     """
 
     node: NodeName
@@ -431,11 +454,12 @@ class ScanNote:
     revision: int
     due: int
     sought: tuple[CopyId, ...] = ()
-    """Copies that the list before lacked: lost if they aren't found by name either. Also those that
-    are asked what they are.
+    """Copies to look up by name: those to identify, and those that the previous scan missed.
+
+    A missed copy is lost if the lookup does not find it either.
     """
     told: tuple[StoreScanned, ...] = ()
-    """The parts of its result that have come."""
+    """The parts of the scan's result that have arrived."""
     listing: Listing | None = None
 
 
@@ -453,9 +477,7 @@ DURABLE: Final = (
     "purges",
     "tenants",
 )
-"""The fields of a `DirectoryState` that are in the store, beside `meta`: what a restart must
-find.
-"""
+"""The fields of `DirectoryState`, other than `meta`, that are persisted and survive a restart."""
 
 
 def _dict() -> Any:
@@ -464,11 +486,11 @@ def _dict() -> Any:
 
 @define
 class DirectoryState:
-    """Everything a directory knows."""
+    """The directory's entire state: durable records, derived indexes and soft state."""
 
     meta: Meta
 
-    # durable
+    # Durable state, persisted in the metadata store.
     groups: dict[GroupId, Group] = _dict()
     copies: dict[GroupId, tuple[Copy, ...]] = _dict()
     holds: dict[HoldId, Hold] = _dict()
@@ -482,205 +504,209 @@ class DirectoryState:
     purges: dict[str, Purged] = _dict()
     tenants: dict[str, TenantLimits] = _dict()
 
-    # indexes
+    # Indexes, derived from the durable state and rebuilt at load.
     group_of: dict[CopyId, GroupId] = _dict()
     copies_at: dict[NodeName, dict[CopyId, GroupId]] = _dict()
     routes: dict[GroupId, Route] = _dict()
-    """Of groups at rest: LOCAL or REMOTE, one copy, which can be read, and nobody waits for its
-    end. The law lets everybody pin it. Made when a record comes to rest; or else, as after a start,
-    when somebody asks for it.
+    """Cached routes of settled groups, which the transition table always allows to be pinned.
+
+    Such a group is LOCAL or REMOTE, with one readable copy and no deferred eviction. The route is
+    cached when the record settles or, as after a restart, on the first lookup.
     """
     used: dict[NodeName, int] = _dict()
+    """Slots in use at each location (node or shared store), by copies of any role."""
     taken: dict[str, int] = _dict()
-    """Slots of each tenant that has a quota (`quotas.py`). `records`: its copies. `charged`: each
-    group's part of both.
-    """
+    """Slots in use by each tenant that has a quota (see `quotas.py`)."""
     records: dict[str, int] = _dict()
+    """The number of copies charged to each tenant that has a quota."""
     charged: dict[GroupId, tuple[int, int]] = _dict()
+    """Each group's share of its tenant's usage, as (slots, copies)."""
     children: dict[GroupId, int] = _dict()
-    """Groups that extend this one and are not evicted. `offloaded`: those of them in a store or on
-    an unreachable node.
-    """
+    """Per group, the number of groups that extend it and are not evicted."""
     offloaded: dict[GroupId, int] = _dict()
+    """Per group, the number of its children in a shared store or on an unreachable node."""
     last_used: dict[GroupId, int] = _dict()
-    """`GroupRecord.used`, where it is set."""
+    """The nonzero values of `GroupRecord.used`."""
     freeing: dict[NodeName, int] = _dict()
-    """Slots of FREEING copies, per place."""
+    """Slots of FREEING copies, per location."""
     by_request: dict[str, dict[GroupId, None]] = _dict()
     by_block: dict[str, tuple[GroupId, ...]] = _dict()
     pinned: dict[CopyId, int] = _dict()
-    """Live pins on a copy; no entry for none. `referred`: live refs on a group. `holders`: which
-    they are.
-    """
+    """The number of live pins on each copy. An unpinned copy has no entry."""
     referred: dict[GroupId, int] = _dict()
+    """The number of live refs on each group. An unreferenced group has no entry."""
     holders: dict[CopyId | GroupId, dict[HoldId, None]] = _dict()
+    """The records of the live pins on each copy, and of the live refs on each group."""
     held: dict[Owner, dict[HoldId, None]] = _dict()
+    """The hold records of each owner."""
     holding: dict[Owner, int] = _dict()
-    """How many holds each has, the lost ones and the parts of runs too."""
+    """The number of holds of each owner, including lost holds and each part of a run."""
     requested: dict[tuple[Owner, str], dict[HoldId, None]] = _dict()
+    """The hold records of each owner and request ID."""
     lost: dict[Owner, dict[HoldId, None]] = _dict()
+    """The lost holds of each owner."""
     tokens: dict[Peer, dict[str, SessionId]] = _dict()
     """The sessions of each client, by the token that opened them."""
     named: dict[str, dict[SessionId, None]] = _dict()
-    """The sessions of each name, the oldest first."""
+    """The sessions of each name, oldest first."""
     progress: dict[SessionId, tuple[int, int]] = _dict()
-    """`(applied, low)` per session."""
+    """Per session, the last applied sequence number and the lowest one with a stored response."""
     listed: dict[NodeName, list[list[CopyId]]] = _dict()
-    """Per place, its copies in the order of their ids, in short lists."""
+    """The copy IDs at each location, sorted and split into short sublists."""
     in_order: list[list[GroupId]] = field(factory=list)
-    """All groups in the order of their ids, in short lists (`indexes.py`)."""
+    """All group IDs, sorted and split into short sublists (see `indexes.py`)."""
     unsettled: dict[GroupId, Unsettled] = _dict()
-    """Groups that are WRITING, moving, leaving, EVICTING or EVICTED, or have copies with a `due`.
-    Seven tables follow.
+    """The pending work of each group that is not settled. The next seven tables derive from it.
+
+    Such a group is WRITING, moving, EVICTING or EVICTED, has a deferred eviction, or has a copy
+    with a deadline.
     """
     timed: dict[int, dict[CopyId, GroupId]] = _dict()
-    """Copies that time will end or free, by their `due`."""
+    """Copies that will be aborted, dropped or freed at a deadline, by that deadline."""
     coming: dict[NodeName, int] = _dict()
-    """How many copies are being made, per place."""
+    """The number of INCOMING copies at each location."""
     leaving: dict[NodeName, int] = _dict()
-    """Slots on their way out, per place: FREEING, RETIRING without a pin, or the source of a
-    move.
-    """
+    """Slots about to be freed per location: FREEING, unpinned RETIRING or a move's source."""
     moves: dict[NodeName, dict[GroupId, None]] = _dict()
-    """Live moves, per place of their source."""
+    """The groups with a move in progress, by the location of the source."""
     writes: dict[SessionId, dict[GroupId, None]] = _dict()
-    """What each session is writing."""
+    """The groups that each session is writing."""
     ending: dict[GroupId, None] = _dict()
-    """Groups that can be evicted, as somebody has asked, or forgotten."""
+    """Groups whose deferred eviction can proceed, or whose record can be deleted."""
     unfreed: dict[NodeName, dict[CopyId, None]] = _dict()
-    """FREEING copies at stores: their steward is asked again and again."""
+    """FREEING copies in each shared store. Their deletion orders are resent to the steward."""
 
-    # soft
+    # Soft state, which a restart loses.
     last_now: int | None = None
     halted: str = ""
-    """Why this directory has stopped for good (`StoreRegressed`), or ""."""
+    """Why this directory stopped permanently (`StoreRegressed`), or "" while it runs."""
     saved_ms: int = 0
-    """Directory time as the last commit has kept it."""
+    """The directory time that the last commit persisted."""
     session_due: dict[SessionId, int] = _dict()
     node_due: dict[NodeName, int] = _dict()
     links: dict[NodeName, Link] = _dict()
     numbers: dict[NodeName, int] = _dict()
-    """Number of the last order to a node, in this term."""
+    """The number of the last order sent to each node in this term."""
     ordered: dict[CopyId, int] = _dict()
-    """Number of the last order about a copy, in this term and its node's incarnation (INV-1)."""
+    """The number of the last order about each copy, in this term and node incarnation (INV-1)."""
     hints: dict[CopyId, Tier] = _dict()
-    """The tier that a copy's node last reported, where it is not the one of the record (rule
-    12).
-    """
+    """The tier that a copy's node last reported, if it differs from the tier in the record."""
     arriving: dict[NodeName, Parts] = _dict()
     comparing: dict[NodeName, Comparison] = _dict()
     scans: dict[NodeName, ScanNote] = _dict()
     tidy: dict[NodeName, int] = _dict()
-    """Of each store, the revision at which the last scan was ordered that found nothing unknown."""
+    """Per shared store, the revision at the start of the last scan that found no orphans."""
     unreadable: dict[NodeName, int] = _dict()
-    """Stores that have given nothing since then, though a copy was to be made of what they have."""
+    """Shared stores from which every fetch has failed, and the time of the first failure."""
     cut_off: dict[NodeName, int] = _dict()
-    """Stores that have copies, and that no node has reached since then, though some were there."""
+    """Shared stores with copies that none of the live nodes can reach, and since when.
+
+    Empty while no node is alive.
+    """
     sought: dict[GroupId, None] = _dict()
-    """Groups of which a copy was to be made, and that lie in such a store."""
+    """Groups in an unreachable store for which a replica was requested."""
     access: dict[GroupId, Access] = _dict()
     touches: int = 0
+    """The serial number of the last use of any group."""
     announced: OrderedDict[GroupId, Access] = field(factory=OrderedDict)
-    """Chunks that a chain lookup missed, with the statistics that they get when they are stored. In
-    place of the uses stands the position in the chain.
+    """Chunks that a chain lookup missed, with the statistics that they get when they are stored.
+
+    The use count holds the chunk's position in the chain instead.
     """
     unsaved: dict[GroupId, int] = _dict()
+    """Groups whose last use is not yet persisted, with the revision of that use."""
     reuse: ReuseModel = field(factory=ReuseModel)
     order: dict[Scope, list[list[Rank]]] = _dict()
-    """The eviction order (`ranking.py`). `ranks`: each group's entries. `evictable`: each scope's
-    slots.
-    """
+    """The eviction order of each scope, split into short sublists (see `ranking.py`)."""
     ranks: dict[GroupId, tuple[tuple[Scope, Rank], ...]] = _dict()
+    """Each group's entries in the eviction order."""
     evictable: dict[Scope, int] = _dict()
+    """The evictable slots of each scope."""
     unranked: dict[GroupId, None] = _dict()
+    """Groups whose entries in the eviction order are out of date."""
     prioritized: dict[str, int] = _dict()
-    """Groups that have a priority, per tenant."""
+    """The number of groups that have a priority, per tenant."""
     common_heads: dict[GroupId, None] = _dict()
-    """Heads that may need a second copy (`heads.py`)."""
+    """The last group of each shared prefix that may need a second copy (`shared_prefixes.py`)."""
     heat: dict[NodeName, Heat] = _dict()
     hot: dict[GroupId, Hot] = _dict()
     balancing: dict[tuple[GroupId, NodeName], int] = _dict()
-    """Planned tasks in order (`balancing.py`). `balance_at`: the next round. `balanced_at`: each
-    node's last round.
-    """
+    """Planned load-balancing tasks, in order (see `balancing.py`)."""
     balance_at: int = 0
+    """The time of the next load-balancing round."""
     balanced_at: dict[NodeName, int] = _dict()
+    """The time of each node's last load-balancing round."""
     prefetches: dict[GroupId, NodeName | None] = _dict()
-    """Groups to load from a shared store, oldest first, with the preferred node; None once started
-    (`prefetch.py`).
+    """Groups to load from a shared store, oldest first (see `prefetch.py`).
+
+    The value is the preferred node, or None once the load has started.
     """
     deferred: dict[SessionId, Deferred] = _dict()
     claimed: dict[NodeName, int] = _dict()
-    """Slots that deferred commands wait for."""
+    """Slots that deferred commands wait for, per node."""
     extending: dict[GroupId, int] = _dict()
     """Groups that deferred commands are about to extend, which therefore do not rank as tails."""
     slow_to_free: dict[NodeName, None] = _dict()
-    """Nodes that let a deferral time out. No command waits for them until they free a copy, or the
-    next repair.
+    """Nodes that freed space too slowly for a deferred command.
+
+    No command waits for such a node until it frees a copy or the next repair pass runs.
     """
     last_placed: NodeName = NodeName("")
     waiters: dict[tuple[str, str], Waiter] = _dict()
     awaited: dict[GroupId | NodeName, dict[tuple[str, str], None]] = _dict()
-    """Who waits for what becomes of a group, or for a place to be empty."""
+    """The keys of the `waiters` for each group, draining node or purge."""
     pressure: dict[tuple[NodeName, ...], int] = _dict()
-    """Slots that a `Create` or move asked for in vain, per list of places of which one will do;
-    eviction on the next Tick. `()`: there are nearly as many groups as there may be.
+    """Slots that a refused `Create` or move needed, by its candidate locations.
+
+    The next `Tick` evicts at one of those locations. The key `()` means that the number of groups
+    is near `groups_max`.
     """
     crowding: dict[str, int] = _dict()
-    """Tenants that are near their quota, and the slots that a `Create` asked for in vain; eviction
-    on the next Tick.
+    """Tenants near their quota, with the slots that a refused `Create` needed.
+
+    The next `Tick` evicts for them.
     """
     recounting: GroupId | None = None
-    """How far the count has come after a change of quotas."""
+    """The last group that was recounted after a quota change, or None if no recount is running."""
     paced: dict[str, int] = _dict()
-    """Until when (ns) each tenant's write bandwidth is booked. `tickets`: when (ms) each booked put
-    may start (`tenants.py`).
-    """
+    """The time (ns) until which each tenant's write bandwidth is booked (see `tenants.py`)."""
     tickets: dict[tuple[str, GroupId], int] = _dict()
+    """The time (ms) at which each paced put may start, by tenant and group."""
     throttled: dict[str, int] = _dict()
     easing: dict[NodeName, bool] = _dict()
-    """Places on their way to the low mark, a bite at each Tick: may the next one go now, or do
-    moves have to end first?
+    """Locations that are being evicted down to the low watermark, one batch per `Tick`.
+
+    The value is True if the next batch can start now, and False if moves must finish first.
     """
     shrunk: dict[NodeName, None] = _dict()
-    """Nodes that registered, and stores that came back configured, with less capacity than their
-    copies need.
-    """
+    """Nodes and stores that came back with less capacity than their recorded copies need."""
     in_vain: dict[NodeName, int] = _dict()
-    """How many copies a drain has looked at in vain, per place, since a record, a hold or a node
-    last changed.
-    """
+    """Per draining node, the copies visited since a record, hold or node last changed."""
     short_of_room: bool = False
-    """The last relief fell short of its low mark: the next hold that ends asks for another."""
+    """Eviction missed a low watermark, so the next released hold triggers another pass."""
     alarm_at: int = 0
-    """Directory time of the next Tick that is wanted."""
+    """The directory time at which the next `Tick` is needed."""
     placed: int = 0
-    """Groups stored so far: the logical clock of eviction and placement."""
+    """The number of groups stored so far: the logical clock of eviction and placement."""
     lapsing: dict[NodeName, int] = _dict()
-    """Nodes that have lapsed, and how many of their copies have yet to be marked: a bite at each
-    Tick.
-    """
+    """Nodes whose lease expired, with the number of copies still to mark, one batch per `Tick`."""
     released: dict[Owner, None] = _dict()
-    """Whose last session has ended, and whose holds have yet to go: a bite at each Tick."""
+    """Owners whose last session has ended and whose holds are released, one batch per `Tick`."""
     passes: dict[str, tuple[GroupId, bool]] = _dict()
-    """Of each purge that goes on: how far its pass over all groups has come, and whether it has
-    found anything.
-    """
+    """Per running purge: the last group visited, and whether this pass found a purged copy."""
     repair_at: int = 0
     idle: dict[NodeName, int] = _dict()
-    """Nodes that are away and hold nothing, and since when."""
+    """Unreachable nodes without copies, and the time at which each was first seen in that state."""
     counters: dict[str, int] = _dict()
 
     @property
     def cluster(self) -> str:
-        """Which cluster this is; "" where nobody keeps bytes in folders (tests, embedded
-        clusters).
-        """
+        """The cluster ID, or "" if no data is kept in folders (tests and embedded clusters)."""
         own = self.marks.get(OWN)
         return "" if own is None else own.cluster
 
     def copy(self) -> DirectoryState:
-        """A state of its own: records are shared, tables are not."""
+        """Return an independent state that shares the records but not the tables."""
         values = list(_READ(self))
         for at in _FLAT:
             values[at] = values[at].copy()
@@ -699,7 +725,7 @@ class DirectoryState:
 
 
 def is_awaited(state: DirectoryState, place: NodeName) -> bool:
-    """Has `place` not yet told all that it has, since the last restore?"""
+    """Return whether a node or store has yet to report all its contents since a restore."""
     last = state.restored.get(OWN)
     return last is not None and state.restored.get(place) != last
 
@@ -710,17 +736,14 @@ _NESTED: Final = tuple(at for at, one in enumerate(_FIELDS) if str(one.type).cou
 _FLAT: Final = tuple(at for at, one in enumerate(_FIELDS) if str(one.type).count("dict[") == 1)
 
 
-# ---- configuration
-
-
 @define(frozen=True)
 class StoreSpec:
-    """A remote store that nodes can reach; `capacity` in slots."""
+    """A shared store that nodes can reach. `capacity` is in slots."""
 
     name: NodeName
     capacity: int
     overflow: bool = True
-    """Whether full nodes spill to it, if `DirectoryConfig.spill` is set."""
+    """Whether full nodes spill to this store, if `DirectoryConfig.spill` is set."""
 
 
 @define(frozen=True)
@@ -885,7 +908,7 @@ class DirectoryConfig:
         )
 
     def __attrs_post_init__(self) -> None:
-        """Raises ValueError for what would end a step much later, when room is short."""
+        """Raise ValueError now for settings that would otherwise fail only on a full cache."""
         if self.high < self.low == fields(DirectoryConfig).low.default:
             object.__setattr__(self, "low", max(0, self.high - 5))
         Watermarks(self.high, self.low)

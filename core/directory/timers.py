@@ -1,7 +1,7 @@
-"""Tick: what time decides, and what has to be looked at again and again (rules 9, 10, 14).
+"""The `Tick` handler: deadlines, lease expiry and periodic background work.
 
-Every decision here is a commit like any other. Each pass is bounded by `housekeeping_items`; what
-is left over is done at the next Tick, which the alarm asks for at once.
+Each decision is committed like any other change. Each pass is bounded by `housekeeping_items`.
+Remaining work sets the alarm for an immediate next `Tick` (see "Bounded work" in protocol.md).
 """
 
 from __future__ import annotations
@@ -32,12 +32,12 @@ RETIRING = Role.RETIRING
 
 
 def tick(turn: Turn) -> None:
-    """Everything that is due now, in a fixed order."""
+    """Run all work that is due, in a fixed order."""
     state, now = turn.state, turn.now
     repairs = now >= state.repair_at
     if repairs:
         state.repair_at = now + turn.config.repair_ms
-        state.in_vain.clear()  # time alone may have helped: a move that came too soon
+        state.in_vain.clear()  # a move's backoff may have ended since the last visit
         state.slow_to_free.clear()
     for session in [number for number, due in state.session_due.items() if due <= now]:
         left = sessions.end_session(turn, session)
@@ -72,8 +72,9 @@ def tick(turn: Turn) -> None:
 
 
 def _timed_copies(turn: Turn) -> None:
-    """First end incoming and absent copies whose time is up, then retiring ones: a retiring copy
-    may be needed by then.
+    """Act on a batch of copies whose deadline has passed.
+
+    INCOMING and absent copies come first, because ending one can make a RETIRING copy necessary.
     """
     state, most = turn.state, turn.config.housekeeping_items
     due = chain.from_iterable(
@@ -91,10 +92,10 @@ def _timed_copies(turn: Turn) -> None:
 
 
 def _time_is_up(turn: Turn, copy_id: CopyId, group_id: GroupId) -> None:
-    """Act on one copy whose `due` has come, if that is still so.
+    """Abort, drop or free one copy, if its deadline still applies.
 
-    While a node's copies are being marked, the owner may be among those whose turn has not come,
-    and a retiring copy the last one.
+    No RETIRING copy is freed while an expired node's copies are being marked absent. The
+    authoritative copy may be among the unmarked ones, and the RETIRING copy would then be the last.
     """
     group = turn.state.groups[group_id]
     copy = copy_in(turn.state.copies[group_id], copy_id)
@@ -109,7 +110,7 @@ def _time_is_up(turn: Turn, copy_id: CopyId, group_id: GroupId) -> None:
 
 
 def _ending(turn: Turn) -> None:
-    """Waiting evictions that may go now, and ended records that may be forgotten."""
+    """Run a batch of unblocked deferred evictions, and delete EVICTED records."""
     state = turn.state
     for group_id in list(islice(state.ending, turn.config.housekeeping_items)):
         group = state.groups[group_id]
@@ -119,13 +120,8 @@ def _ending(turn: Turn) -> None:
             turn.count("evictions_asked")
 
 
-# ---- remote stores
-
-
 def _stores(turn: Turn) -> None:
-    """Free orders to a store's steward are repeated, and its objects are scanned from time to time
-    (rule 8).
-    """
+    """Resend deletion orders to each shared store's steward, and order a scan when one is due."""
     state, now = turn.state, turn.now
     for store in turn.config.stores:
         steward = ledger.steward_of(state, store.name)
@@ -147,8 +143,9 @@ def _repeat_free(turn: Turn, copy_id: CopyId) -> None:
 
 
 def _cut_off(turn: Turn) -> None:
-    """A store that none of the nodes reaches, as after a change of their settings, gives
-    nothing.
+    """Track the shared stores that no live node can reach, as after a change of node settings.
+
+    Such a store counts as unreadable, so groups that are requested from it are eventually lost.
     """
     state, now = turn.state, turn.now
     stores = [place for place in state.copies_at if place not in state.nodes]
@@ -163,8 +160,10 @@ def _cut_off(turn: Turn) -> None:
 
 
 def _idle_nodes(turn: Turn) -> None:
-    """Forget whoever has been away for long and holds nothing: in many clusters each start of a
-    node has a name of its own. A directory without records may know no more of it than its mark.
+    """Remove the nodes that hold no copies and have been unreachable for `node_forget_ms`.
+
+    In many clusters a node gets a new name at each start. A directory without persisted records may
+    know such a node only by its mark.
     """
     state, now = turn.state, turn.now
     others = {OWN, *[store.name for store in turn.config.stores]}
@@ -176,14 +175,11 @@ def _idle_nodes(turn: Turn) -> None:
             membership.forget(turn, name)
 
 
-# ---- the alarm
-
-
 def next_due(turn: Turn) -> int:
-    """The next instant (directory time) at which something here is due.
+    """Return the next directory time at which a `Tick` is needed.
 
-    Computed in full after each Tick; between Ticks `Turn.wake` lowers it, and an early Tick is
-    harmless.
+    This is recomputed after each `Tick`. In between, `StepContext.request_tick` moves the alarm
+    earlier. An early `Tick` is harmless.
     """
     state, now = turn.state, turn.now
     due = [*state.session_due.values(), *state.node_due.values(), *state.timed]
@@ -209,7 +205,7 @@ def next_due(turn: Turn) -> int:
     if state.recounting is not None:
         due.append(now)
     if state.short_of_room:
-        # As a rule an event wakes us before: a hold that ends, a copy that has gone.
+        # A fallback: a released hold or a freed copy usually triggers a `Tick` sooner.
         due.append(now + turn.config.repair_ms)
     drained = [node for node in state.nodes.values() if node.draining]
     if any(draining.has_work(state, turn.config, node) for node in drained):
