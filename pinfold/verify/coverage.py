@@ -1,6 +1,4 @@
-"""What a run of the machines has gone through: rows of the table, refusals of their checks, reasons
-given, events taken.
-"""
+"""Coverage of the state machines: transitions, failed preconditions, refusals and events."""
 
 from __future__ import annotations
 
@@ -27,7 +25,7 @@ MACHINES: Final[dict[str, tuple[Any, Any]]] = {
     "node": (Node, events.NodeEvent),
     "client": (Client, calls.ClientEvent),
 }
-"""Each machine's class, and the union of what it takes."""
+"""For each state machine: its class, and the union of the event types that it accepts."""
 
 INSIDE: Final[dict[Any, Any]] = {
     commands.Command: commands.Body | commands.Batch,
@@ -35,7 +33,7 @@ INSIDE: Final[dict[Any, Any]] = {
     reports.Report: reports.Fact,
     calls.Call: calls.Op,
 }
-"""Events that carry something of which each kind counts by itself."""
+"""Envelope events, each with its union of payload types. Coverage counts each payload type."""
 
 
 def _kinds(union: Any) -> list[type]:
@@ -47,7 +45,7 @@ def _kinds(union: Any) -> list[type]:
 
 
 def all_events() -> list[str]:
-    """`machine: Event` or `machine: Event Kind` of everything that a machine takes."""
+    """Return every state machine input, as `machine: Event` or `machine: Event Payload`."""
     found = []
     for machine, (_, union) in MACHINES.items():
         for kind in _kinds(union):
@@ -59,16 +57,19 @@ def all_events() -> list[str]:
 
 
 def all_checks() -> list[str]:
-    """`row: check` of each check of each row."""
+    """Return every precondition of every transition, as `transition: precondition`."""
     return [f"{row.name}: {check.name}" for row in table.ROWS for check in row.checks]
 
 
 @define
 class Coverage:
-    """`taken`: names of rows whose body ran (for PIN and REF, whose body changes nothing: whose
-    checks all said yes). `refused`: `row: check` of each check that said no. `given`:
-    `machine: Reason` of each refusal that a machine made in a step. `events`: as `all_events` has
-    them.
+    """The behavior of the state machines that a run exercised.
+
+    - `taken`: transitions whose body ran. PIN, REF and DELETE also count as taken when their last
+      precondition passes, because their body changes nothing.
+    - `refused`: failed preconditions, as `transition: precondition`.
+    - `given`: refusals that a state machine created during a step, as `machine: Reason`.
+    - `events`: events received, in the format of `all_events`.
     """
 
     taken: set[str] = field(factory=set)
@@ -98,9 +99,9 @@ class Coverage:
 
 @contextmanager
 def watched() -> Iterator[Coverage]:
-    """Watch the table and the machines while the block runs.
+    """Record the coverage of the transition table and the state machines within the block.
 
-    A fault that is planted is planted outside.
+    Inject any mutant before entering the block.
     """
     coverage = Coverage()
     stepping: list[str] = []
@@ -134,7 +135,7 @@ def _stepping(
 ) -> Callable[..., Any]:
     def stepped(self: Any, event: Any, now: int) -> Any:
         _note_event(coverage, machine, event)
-        # Explain asks all checks, and refuses nobody.
+        # Explain evaluates preconditions as a dry run, so they do not count as coverage.
         stepping.append("" if type(event) is commands.Explain else machine)
         try:
             return step(self, event, now)

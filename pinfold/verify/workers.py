@@ -1,4 +1,4 @@
-"""Processes that share the work, and end with whoever has started them, however that one ends."""
+"""A process pool whose workers exit when their parent does, even if the parent is killed."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 
 
 def workers(jobs: int, **more: Any) -> ProcessPoolExecutor:
-    """A pool of `jobs` processes; `more` as for `ProcessPoolExecutor`."""
+    """Return a pool of `jobs` processes. `options` are passed to `ProcessPoolExecutor`."""
     return ProcessPoolExecutor(jobs, initializer=_end_with_parent, **more)
 
 
