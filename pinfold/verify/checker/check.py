@@ -1,9 +1,8 @@
-"""What `pinfold check` does: explore worlds, say what was found within which bounds, and give the
-worst verdict.
+"""The implementation of `pinfold check`: explore worlds, and report each verdict with its bounds.
 
-Exit codes: 0 fine, 3 a limit was reached before everything was seen, 11 deadlock, 12 an invariant
-is broken, 13 rest can't be reached. A seeded fault is meant to be found; the exit code is then that
-of the verdict, as for any other violation.
+The exit code is that of the worst verdict: 0 passed, 3 a limit ended the search early, 11 deadlock,
+12 invariant violation, 13 quiescence is unreachable. A mutant is expected to cause a violation, and
+the exit code is then the same as for any other violation.
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ SEVERITY = (Outcome.FINE, Outcome.INCOMPLETE, Outcome.DEADLOCK, Outcome.LIVENESS
 
 @define
 class Checked:
-    """The verdict on one world, with its bounds."""
+    """The model checker's verdict on one world, with the bounds of the search."""
 
     world: str
     about: str
@@ -57,12 +56,12 @@ class Checked:
     machine_states: dict[str, int]
     collision_odds: float
     steps: int
-    """Length of the counterexample, 0 where there is none."""
+    """The number of steps in the counterexample, or 0 if there is none."""
     transcript: list[str]
     json_lines: list[str]
     mermaid: list[str]
     scenario: str
-    """The counterexample in the format of `tests/scenarios`, with what the right machines do."""
+    """The counterexample as a file for `tests/scenarios`, with the unmutated code's output."""
     itf: dict[str, Any]
     """The counterexample in the Informal Trace Format."""
     reproduce: str
@@ -71,7 +70,7 @@ class Checked:
     reasons_given: list[str]
     events_taken: list[str]
     topics: list[str]
-    """The `TOPICS` that it has gone through, by name."""
+    """The names of the `TOPICS` that the search covered."""
 
 
 def check_world(
@@ -82,7 +81,7 @@ def check_world(
     seconds_max: float = 0.0,
     progress: Callable[[int, int, int], None] | None = None,
 ) -> Checked:
-    """Explore one world, perhaps with a seeded fault."""
+    """Explore one world, with `mutant` injected unless it is ""."""
     with planted(mutant) if mutant else nullcontext(), watched() as coverage:
         world = World(file)
         found = explore(
@@ -143,7 +142,7 @@ def _told(world: World, found: Found, mutant: str, coverage: Coverage, states_ma
 
 
 def line(checked: Checked) -> str:
-    """One world on one line, always with its bounds."""
+    """Format a world's verdict and the bounds of its search as one line."""
     budgets = (
         ", ".join(f"{limit} {fault}" for fault, limit in checked.budgets.items()) or "no faults"
     )
@@ -168,9 +167,9 @@ def check_all(
     folder: Path | None = None,
     tell: Callable[[Checked], None] | None = None,
 ) -> list[Checked]:
-    """Different worlds on different cores; no state is shipped between them.
+    """Check the named worlds on up to `jobs` processes, and return the results in the same order.
 
-    In the order of `names`. `states_max` None: as each world says.
+    Each world runs in a single process. If `states_max` is None, each world's own limit applies.
     """
     files = [load_world(name, folder) for name in names]
     limits = {file.name: file.states_max if states_max is None else states_max for file in files}
@@ -204,9 +203,9 @@ def mutants_of(
     folder: Path | None = None,
     tell: Callable[[Checked], None] | None = None,
 ) -> list[Checked]:
-    """Each world with each of the mutants that it says it finds, up to the first violation.
+    """Check each world with each mutant in its `kills` list, up to the first violation.
 
-    In the order of the files.
+    Results are in the order of `names`.
     """
     pairs = [
         (file, mutant)
@@ -227,13 +226,13 @@ def mutants_of(
 
 
 def lives(checked: Checked) -> bool:
-    """Whether a mutant was not found."""
+    """Return whether the search ended without detecting the injected mutant."""
     return Outcome(checked.code) in (Outcome.FINE, Outcome.INCOMPLETE)
 
 
 def mutant_line(checked: Checked) -> str:
     said = (
-        "LIVES"
+        "SURVIVED"
         if lives(checked)
         else f"killed by {checked.outcome} {checked.invariant}".rstrip()
         + f" in {checked.steps} steps"
@@ -245,7 +244,7 @@ def mutant_line(checked: Checked) -> str:
 
 
 def worst(results: Sequence[Checked]) -> int:
-    """The exit code of a run: that of its worst verdict."""
+    """Return the exit code of the most severe verdict."""
     return int(
         max(
             (Outcome(checked.code) for checked in results), key=SEVERITY.index, default=Outcome.FINE
@@ -254,7 +253,7 @@ def worst(results: Sequence[Checked]) -> int:
 
 
 def document(results: Sequence[Checked]) -> dict[str, Any]:
-    """All of it for tools."""
+    """Return the results and their combined coverage as a JSON object."""
     coverage = Coverage()
     for checked in results:
         seen = (
@@ -300,12 +299,12 @@ def summary(results: Sequence[Checked]) -> list[str]:
 
 
 def story_of(checked: Checked) -> list[str]:
-    """The counterexample, and how to see it again."""
+    """Return the counterexample and the command that reproduces it, or [] if there is none."""
     return [*checked.transcript, f"REPRODUCE: {checked.reproduce}"] if checked.transcript else []
 
 
 def choose(worlds: Sequence[str], every: bool, deep: bool, folder: Path | None = None) -> list[str]:
-    """The worlds that were asked for: those named, or all fast ones, or all."""
+    """Return the named worlds, or with `every` all fast worlds, plus the deep ones with `deep`."""
     if worlds:
         return list(worlds)
     return [
@@ -316,7 +315,7 @@ def choose(worlds: Sequence[str], every: bool, deep: bool, folder: Path | None =
 
 
 Happened = tuple[str, bool]
-"""`(what, was it a fault)`."""
+"""`(kind of step, whether it was a fault)`."""
 
 
 def _fault(world: World, *whats: str) -> bool:
@@ -336,7 +335,7 @@ def _state(site: Any) -> Any:
 
 
 def _returned(world: World) -> bool:
-    """Some boot has had two incarnations."""
+    """Return whether a node process registered twice, under different incarnations."""
     incarnations: dict[str, set[int]] = {}
     for site in world.parties.directories.items:
         if site.machine is not None:
@@ -366,7 +365,7 @@ def _is_remote(site: DirectorySite) -> bool:
 
 
 _OWN: Final = ("due lease over", "due session over")
-"""Timers that have a fault of their own, so that they do not count as `early timers`."""
+"""Timers that have their own fault budget, and so do not count as `early timers`."""
 
 TOPICS: Final[dict[str, Callable[[World], bool]]] = {
     "loss": lambda w: _fault(w, "drop", LOST_ANSWER),
@@ -402,9 +401,9 @@ TOPICS: Final[dict[str, Callable[[World], bool]]] = {
         fault and what == "work" for what, fault in w.possible.happened
     ),
 }
-"""What worlds should go through, each with a function that says whether a world has."""
+"""Behaviors that the worlds should cover, each with a predicate that detects it in a world."""
 
 
 def topics_of(world: World) -> list[str]:
-    """What an exploration of this world has gone through, as far as it came."""
+    """Return the names of the `TOPICS` that the search of this world has covered so far."""
     return [name for name, seen in TOPICS.items() if seen(world)]

@@ -1,6 +1,4 @@
-"""A counterexample told: a transcript for people, JSON lines and ITF for tools, a Mermaid diagram
-for pages.
-"""
+"""Counterexample formats: a text transcript, JSON lines, a Mermaid diagram and an ITF trace."""
 
 from __future__ import annotations
 
@@ -23,8 +21,9 @@ DIRECTORY = "directory/0"
 
 
 def transcript(cast: Cast, found: Found) -> list[str]:
-    """One step a paragraph: what happened, then what it let out (`->` under way, `=>` heard by a
-    client).
+    """Format a counterexample as numbered steps, each followed by its outputs.
+
+    `->` marks a message in flight, and `=>` a response that a client receives.
     """
     lines = [f"world {cast.file.name}: {cast.file.about}"]
     for number, (_, label) in enumerate(found.path, 1):
@@ -38,7 +37,7 @@ def transcript(cast: Cast, found: Found) -> list[str]:
 
 
 def json_lines(cast: Cast, found: Found) -> list[str]:
-    """A step a line: number, label, and messages in plain form (bytes as hex)."""
+    """Format a counterexample as one JSON object per step, with bytes in hexadecimal."""
     lines = []
     for number, (_, label) in enumerate(found.path, 1):
         words, (sent, heard) = label
@@ -68,7 +67,7 @@ def _jsonable(plain: Any) -> Any:
 
 
 def mermaid(cast: Cast, found: Found) -> list[str]:
-    """A sequence diagram of the same steps."""
+    """Format a counterexample as a Mermaid sequence diagram."""
     names = [
         DIRECTORY,
         *(f"node/{node}" for node in cast.nodes),
@@ -107,7 +106,7 @@ def _safe(text: str) -> str:
 
 
 def source_of(body: Any) -> str:
-    """The party that sends such a message."""
+    """Return the name of the participant that sends this kind of message."""
     if isinstance(body, Command | Write | EndWrite | Read | Acquire | Let):
         return str(body.client)
     if isinstance(body, Answered | Told | Order):
@@ -125,7 +124,7 @@ DESCRIPTION: Final = "https://apalache-mc.org/docs/adr/015adr-trace.html"
 
 
 def trace(world: World, found: Found) -> dict[str, Any]:
-    """The whole document.
+    """Return a counterexample as a document in the Informal Trace Format (ITF).
 
     For a liveness violation, `loop` is the index of the state that follows the last one.
     """
@@ -147,7 +146,7 @@ def trace(world: World, found: Found) -> dict[str, Any]:
     if found.end:
         steps.append((action, found.end))
     else:
-        meta["breaks"] = action  # the step after the last state
+        meta["breaks"] = action  # the violating step, which follows the last state
     if found.loop:
         document["loop"] = _round(world, found.end, steps)
     document["states"] = [
@@ -158,8 +157,9 @@ def trace(world: World, found: Found) -> dict[str, Any]:
 
 
 def _round(world: World, state: State, steps: list[tuple[str, State]]) -> int:
-    """Go on from a state that can't come to rest until a state comes again; gives that state's
-    index.
+    """Extend `steps` without faults until a state repeats, and return that state's index.
+
+    Quiescence must be unreachable from `state`.
     """
     begun = len(steps) - 1
     seen = {state: begun}
@@ -177,16 +177,12 @@ def _round(world: World, state: State, steps: list[tuple[str, State]]) -> int:
         state = after
 
 
-# ---- values
-
 MAPS: Final = {"groups", "copies", "holds", "nodes", "guards", "clients", "budgets"}
-"""What `look.seen` has under these names goes by names of its own: a map there, where anything else
-is a record.
-"""
+"""Keys of `state_view.describe_state` that ITF encodes as maps. Other objects become records."""
 
 
 def _value(plain: Any, name: str = "") -> Any:
-    """Plain JSON as the format wants it: no bare numbers, and maps apart from records."""
+    """Convert JSON to ITF, which wraps integers and distinguishes maps from records."""
     if type(plain) is int:
         return {"#bigint": str(plain)}
     if isinstance(plain, list):

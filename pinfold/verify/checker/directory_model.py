@@ -1,4 +1,4 @@
-"""A directory in a world: the real machine, what is durable, and what waits for a commit."""
+"""The directory in a world: the real state machine, its durable tables and its pending outputs."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ PATIENCE = 1
 
 @define
 class DirectorySite:
-    """Treated as frozen.
+    """One state of a directory process. Treat it as immutable.
 
-    `machine` None: the process is down, and `asleep` is what it would load. `held`: steps whose
-    outputs wait for the commit of their writes. `deposed`: a later term has the store, so that no
-    commit of this one succeeds.
+    - `machine`: None while the process is down. `durable_state` is then what a restart would load.
+    - `held`: steps whose outputs wait until their writes are committed.
+    - `deposed`: a later term owns the metadata store, so every commit of this directory fails.
     """
 
     machine: Directory | None
@@ -42,8 +42,9 @@ class DirectorySite:
     held: tuple[Ready, ...] = ()
     deposed: bool = False
     patience: int = 0
-    """How many more messages a deposed directory takes: it hears of its end some day, and worlds
-    have to be bounded.
+    """How many more messages a deposed directory accepts.
+
+    A deposed directory eventually learns that it was replaced, and the limit keeps worlds bounded.
     """
     asleep: DirectoryState | None = None
 
@@ -72,7 +73,7 @@ def _ready_key(ready: Ready) -> Key:
 
 @define
 class Step:
-    """A directory after one step. `readies`: the outputs that leave now."""
+    """A directory after one step. `readies` holds the outputs that are released now."""
 
     site: DirectorySite
     readies: tuple[Ready, ...]
@@ -81,8 +82,10 @@ class Step:
 
 @define
 class Move:
-    """Something that can happen to a directory by itself. `about`: what it is about; `who`:
-    which.
+    """A step that a directory can take without receiving a message.
+
+    `subject` is "session", "node", "repair", "scan" or "". `subject_id` is the session's ID or the
+    node's index, or -1.
     """
 
     label: tuple[Any, ...]
@@ -91,18 +94,15 @@ class Move:
     about: str = ""
     who: int = -1
     done: Any = None
-    """What it came to, once taken (`parties.DirectoryStep`)."""
+    """The cached `step_cache.DirectoryStep`, or None until the action is first executed."""
 
 
 NOBODY = DirectorySite(None, {})
-"""In the place of a deposed directory while there is none."""
-
-
-# ---- stepping
+"""The placeholder for the deposed directory while there is none."""
 
 
 def written(tables: Tables, writes: tuple[Write, ...]) -> Tables:
-    """The tables after one commit; those before are left alone."""
+    """Return the tables after one commit, without modifying `tables`."""
     after = dict(tables)
     fresh: set[str] = set()
     for table, key, record in writes:
@@ -117,8 +117,9 @@ def written(tables: Tables, writes: tuple[Write, ...]) -> Tables:
 
 
 def takes(cast: Cast, site: DirectorySite, event: Any, prepared: Directory | None = None) -> Step:
-    """The directory steps. Without pipelining its writes are durable and its outputs gone at
-    once.
+    """Apply one event to a copy of the directory, and check the step's properties.
+
+    Without pipelining, the writes are committed and the outputs released immediately.
     """
     machine = site.machine
     assert machine is not None
@@ -130,7 +131,7 @@ def takes(cast: Cast, site: DirectorySite, event: Any, prepared: Directory | Non
     properties.after_directory_step(before, after, event, ready)
     if site.deposed:
         if ready.persist:
-            # Its commit is refused: the term has ended, nothing has left.
+            # The commit is refused because the term has ended, so no output is sent.
             return Step(NOBODY, (), False)
         return Step(
             DirectorySite(after, site.tables, (), True, site.patience - (type(event) is not Tick)),
@@ -146,8 +147,9 @@ def takes(cast: Cast, site: DirectorySite, event: Any, prepared: Directory | Non
 
 
 def _since_long(machine: Directory, event: Heartbeat) -> Directory:
-    """A repair interval lies between two heartbeats, so an order that the node has not taken by the
-    second one counts as lost.
+    """Return a directory that last heard from the heartbeat's node one repair interval ago.
+
+    An order that the node has not acknowledged by this heartbeat then counts as lost.
     """
     link = machine.state.links.get(event.node)
     if link is None:
@@ -160,7 +162,7 @@ def _since_long(machine: Directory, event: Heartbeat) -> Directory:
 
 
 def flushed(cast: Cast, site: DirectorySite) -> Step:
-    """The commit of all held steps is done: their outputs leave in order."""
+    """Commit the writes of all held steps, and release their outputs in order."""
     writes = tuple([write for ready in site.held for write in ready.persist])
     tables = written(site.tables, writes)
     assert site.machine is not None
@@ -168,26 +170,24 @@ def flushed(cast: Cast, site: DirectorySite) -> Step:
     return Step(DirectorySite(site.machine, tables), site.held, False)
 
 
-# ---- life and death
-
-
 def born(cast: Cast) -> DirectorySite:
-    """A directory of a store that was never used, in its first term."""
+    """Return a directory in its first term, with an empty metadata store."""
     machine = Directory(cast.directory_config, Directory.blank("world"))
     tables = written({}, machine.start(NOW).persist)
     return DirectorySite(machine, tables)
 
 
 def restored(cast: Cast) -> DirectorySite:
-    """A directory in the place of one that has lost its metadata. Nodes and stores live on."""
+    """Return a directory that replaces one whose metadata was lost. Nodes and stores survive."""
     machine = Directory(cast.directory_config, Directory.blank("world"))
     return DirectorySite(machine, written({}, machine.restore(NOW, restoration.beyond(1)).persist))
 
 
 def crashed(site: DirectorySite, *, committed: bool) -> DirectorySite:
-    """The process is gone.
+    """Return the directory after its process has crashed.
 
-    A commit that was under way has happened (`committed`) or not; nobody knows which.
+    `committed` chooses whether a commit in flight reached the metadata store. The other
+    participants cannot tell.
     """
     tables = site.tables
     if committed and site.held:
@@ -199,7 +199,7 @@ def crashed(site: DirectorySite, *, committed: bool) -> DirectorySite:
 
 
 def restarted(cast: Cast, site: DirectorySite) -> Step:
-    """A new term, from what is durable."""
+    """Start a new term from the durable tables."""
     state = Directory.load(site.tables)
     before = state.copy()
     machine = Directory(cast.directory_config, state)
@@ -212,11 +212,8 @@ def deposed(site: DirectorySite) -> DirectorySite:
     return DirectorySite(site.machine, site.tables, (), True, PATIENCE)
 
 
-# ---- what happens by itself
-
-
 def moves(cast: Cast, site: DirectorySite) -> Iterator[Move]:
-    """Ticks: with nothing newly due, and with one thing that has become due."""
+    """Yield the directory's internal actions: a commit, a plain tick, and one tick per timer."""
     machine = site.machine
     if machine is None:
         return
@@ -290,9 +287,9 @@ def _lease_due(node: NodeName, state: DirectoryState) -> None:
 
 
 def _copy_due(group: GroupId, copy_id: CopyId, state: DirectoryState) -> None:
-    """Time has reached this copy's `due`.
+    """Make a copy's deadline expire now.
 
-    The Tick that follows changes the copy, so that no state keeps the instant.
+    The Tick that follows changes the copy, so no stored state keeps this timestamp.
     """
     state.copies[group] = tuple(
         [

@@ -1,4 +1,4 @@
-"""A world's events in words: messages, labels and outputs as short stable text, for people."""
+"""Short, stable, human-readable text for a world's messages, step labels and outputs."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ BORING = {
     "checksum",
     "retry_after_ms",
 }
-"""Fields that a reader of a story can do without."""
+"""Message fields that traces omit for brevity."""
 
 
 def value(cast: Cast, thing: Any) -> str:
-    """One value: groups by name, copies and holds as everywhere else, bytes by their beginning."""
+    """Format one value: a group by its name, a copy or hold by its ID, other bytes by a prefix."""
     if isinstance(thing, bytes):
         at = cast.group_at.get(thing)  # type: ignore[call-overload]
         return cast.groups[at] if at is not None else thing.hex()[:6]
@@ -52,7 +52,7 @@ def value(cast: Cast, thing: Any) -> str:
 
 
 def message(cast: Cast, body: Any) -> str:
-    """A message: its name and what is not its default."""
+    """Format a message as its type name and the fields that differ from their defaults."""
     name = type(body).__name__
     if isinstance(body, Command):
         return f"{message(cast, body.body)} #{body.sequence}"
@@ -96,11 +96,11 @@ def message(cast: Cast, body: Any) -> str:
 
 
 def what_happened(cast: Cast, words: Sequence[Any]) -> str:
-    """The label of a step in words."""
+    """Format a step's description as a line of text."""
     messages = cast.messages.items
     head = words[0] if words else "begin"
     said = [
-        f"{messages[word].target} takes {message(cast, messages[word].body)}"
+        f"{messages[word].target} receives {message(cast, messages[word].body)}"
         if is_message(words, at)
         else str(word)
         for at, word in enumerate(words)
@@ -114,8 +114,8 @@ def what_happened(cast: Cast, words: Sequence[Any]) -> str:
         target = messages[number].target
         rest = " ".join(said[2:])
         text = {
-            "deliver": f"{target} takes {body}",
-            "duplicate": f"{target} takes {body}, which comes again",
+            "deliver": f"{target} receives {body}",
+            "duplicate": f"{target} receives {body} (a duplicate will follow)",
             "drop": f"lost on the way to {target}: {body}",
             "nobody is there": f"lost, {target} is down: {body}",
         }.get(head, f"{head}: {body}")
@@ -124,7 +124,7 @@ def what_happened(cast: Cast, words: Sequence[Any]) -> str:
 
 
 def is_message(words: Sequence[Any], at: int) -> bool:
-    """Whether a word of a label is the number of a message."""
+    """Return whether the element at `index` of a step's description is a message ID."""
     if type(words[at]) is not int or at == 0:
         return False
     before = words[at - 1]
@@ -138,7 +138,7 @@ def is_message(words: Sequence[Any], at: int) -> bool:
 
 
 def let_out(cast: Cast, label: tuple[Any, Out]) -> list[str]:
-    """What a step let out, a line each."""
+    """Format the messages and responses that a step sends, one per line."""
     sent, heard = label[1]
     ways = [("->", number) for number in sent] + [("=>", number) for _, number in heard]
     messages = cast.messages.items

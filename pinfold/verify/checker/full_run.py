@@ -1,9 +1,8 @@
-"""The deep run of the explorer (`make check-full`): all worlds, each in a process of its own, with
-progress as it goes.
+"""The full model-checking run (`make check-full`): each world in its own process, with progress.
 
-Each verdict is kept in a folder as soon as it is there, one file a world, under a digest of the
-world's file and limit, of the code of machines and explorer, and of the Python that ran it. A later
-run reuses verdicts kept under the same digest, and explores only the rest.
+Each result is saved as soon as it is known, in one file per world. Its key is a digest of the
+world's file and state limit, the source of the state machines and the model checker, and the Python
+version. A later run reuses results with the same key and explores only the other worlds.
 """
 
 from __future__ import annotations
@@ -41,7 +40,7 @@ class KeptError(WorldError):
 
 
 def code_digest() -> str:
-    """A digest of everything that a verdict depends on, except the world's file and limit."""
+    """Return a digest of everything that a result depends on, except the world's file and limit."""
     here = Path(__file__).resolve().parents[2]
     digest = blake2b(platform.python_version().encode(), digest_size=16)
     for folder in ("core", "verify"):
@@ -54,29 +53,29 @@ def code_digest() -> str:
 
 
 def key_of(file: WorldFile, states_max: int, code: str) -> str:
-    """The digest under which a verdict is kept."""
+    """Return the digest under which a world's result is saved."""
     return blake2b(repr((file, states_max, code)).encode(), digest_size=16).hexdigest()
 
 
 @define
 class Kept:
-    """A folder of verdicts."""
+    """A folder of saved results, with one JSON file per world."""
 
     folder: Path
 
     def begin(self, fresh: bool) -> None:
-        """Make the folder; `fresh`: empty it first. Raises `KeptError`."""
+        """Create the folder, and empty it first if `fresh`. Raises `SavedResultError`."""
         try:
             if fresh and self.folder.exists():
                 shutil.rmtree(self.folder)
             self.folder.mkdir(parents=True, exist_ok=True)
         except OSError as error:
             raise KeptError(
-                f"the folder of kept verdicts {self.folder} can't be used: {error.strerror}"
+                f"cannot use the results folder {self.folder}: {error.strerror}"
             ) from None
 
     def put(self, key: str, checked: Checked) -> None:
-        """Keep a verdict, all of it or nothing. Raises `KeptError`."""
+        """Save a result atomically. Raises `SavedResultError`."""
         path = self.folder / f"{checked.world}.json"
         half = path.with_suffix(".half")
         try:
@@ -86,10 +85,10 @@ class Kept:
             )
             half.replace(path)
         except OSError as error:
-            raise KeptError(f"the verdict {path} can't be kept: {error.strerror}") from None
+            raise KeptError(f"cannot save the result {path}: {error.strerror}") from None
 
     def get(self, world: str, key: str) -> Checked | None:
-        """The verdict on a world, if one is kept under this digest. Raises `KeptError`."""
+        """Return a world's result saved under `key`, or None. Raises `SavedResultError`."""
         path = self.folder / f"{world}.json"
         try:
             data = json.loads(path.read_text(encoding="utf-8"))
@@ -114,7 +113,7 @@ def _read(path: Path, data: Any) -> Checked:
 
 
 def _explore(file: WorldFile, states_max: int, tell_s: float) -> Checked:
-    """In a process of its own."""
+    """Check one world in a worker process, and report progress on stderr."""
     begun = time.perf_counter()
     last = begun
 
@@ -125,7 +124,7 @@ def _explore(file: WorldFile, states_max: int, tell_s: float) -> Checked:
             last = now
             rate = int(states / (now - begun))
             sys.stderr.write(
-                f"{file.name}: {states:,} states, {frontier:,} to go on from, depth {depth}, "
+                f"{file.name}: {states:,} states, {frontier:,} unexpanded, depth {depth}, "
                 f"{rate:,} states/s\n"
             )
             sys.stderr.flush()
@@ -143,9 +142,9 @@ def run(
     tell_s: float = TELL_S,
     tell: Callable[[Checked, bool], None] | None = None,
 ) -> list[Checked]:
-    """Explore the worlds that have no kept verdict, the largest first, and keep theirs.
+    """Check the worlds that have no saved result, largest first, and save their results.
 
-    `tell(verdict, was it kept)`.
+    `on_result` is called with each result, and with whether it was loaded from `saved`.
     """
     kept.begin(fresh)
     code = code_digest()
@@ -160,7 +159,7 @@ def run(
                 tell(old, True)
     left = [file for file in files if file.name not in done]
     left.sort(key=lambda file: (-limits[file.name], file.tier == "fast"))
-    # A world's memory goes with its process.
+    # Use a new process for each world, so that the world's memory is freed when it finishes.
     with workers(
         jobs, mp_context=multiprocessing.get_context("spawn"), max_tasks_per_child=1
     ) as pool:
@@ -180,8 +179,9 @@ def run(
 
 TITLE: Final = "## Full model checking run (`make check-full`)"
 LONG_UNFINISHED: Final = ("crash_restart_recreate", "evict_recreate_one_slot")
-"""The two worlds that an earlier, smaller checker could not finish; their deep and deeper forms
-begin with these names.
+"""Two worlds with very large state spaces, whose completed bounds the report lists separately.
+
+The names of their deep variants start with these names.
 """
 
 
@@ -192,9 +192,7 @@ class PageError(WorldError):
 
 
 def write(page: Path, results: Sequence[Checked], jobs: int) -> None:
-    """Put the section in the place of the old one, or at the end of the page. Raises
-    `PageError`.
-    """
+    """Replace the full run's section of the results page, or append it. Raises `PageError`."""
     try:
         before, _, rest = page.read_text(encoding="utf-8").partition(f"{TITLE}\n")
         _, mark, after = rest.partition("\n## ")
@@ -212,7 +210,7 @@ def write(page: Path, results: Sequence[Checked], jobs: int) -> None:
 
 
 def section(results: Sequence[Checked], jobs: int) -> list[str]:
-    """Its lines, without the title."""
+    """Return the lines of the full run's section of the results page, without the title."""
     seconds = sum(one.seconds for one in results)
     states = sum(one.states for one in results)
     incomplete = [one.world for one in results if not one.complete]
@@ -268,9 +266,7 @@ def _budgets(one: Checked) -> str:
 
 
 def _long_unfinished(results: Sequence[Checked]) -> list[str]:
-    """The largest budgets to which the two worlds are complete, and those that were tried
-    beyond.
-    """
+    """List the fault budgets that were completed, and those only attempted, for `LARGE_WORLDS`."""
     lines = []
     for name in LONG_UNFINISHED:
         forms = [one for one in results if one.world.startswith(name)]

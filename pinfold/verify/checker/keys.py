@@ -1,21 +1,21 @@
-"""When two states are the same: canonical keys of directories, nodes and messages.
+"""Canonical keys that decide when two directories, nodes or messages are the same state.
 
-What is left out of a key, and why two states that differ only there have the same future, up to
-what was left out:
+A key omits the following. Two states that differ only in these have the same future behavior, apart
+from the omitted values.
 
-- **Time.** No clock moves in a world. Something becomes due when the explorer says so, at any
-  moment, in any order, whatever else is under way; the world's files bound how often that happens
-  early. So of each `due` only "has come" or "has not" is kept. What a step writes as "now + a
-  duration" is "has not".
-- **Statistics.** Counters, the times of access, the alarm, versions (compared in `check_progress`,
-  which sees whole states), the number of an inventory's snapshot (it tells parts of two snapshots
-  apart, and worlds have snapshots of one part), how often a registration was tried (it spaces the
-  tries). The *order* of last use stays: eviction goes by it.
-- **Indexes**, which `indexes_agree` holds equal to the records; but the order in which they list
-  copies stays.
+- **Time.** Clocks do not advance in a world. The model checker fires timers at any moment and in
+  any order, regardless of what is in flight, and the world's file limits how often a timer fires
+  early. So a key records only whether each deadline has passed. A deadline that a step sets to "now
+  + a duration" has not.
+- **Statistics.** Counters, access times, the alarm, versions (`check_progress` compares them on
+  whole states), an inventory's snapshot number (it separates the parts of different snapshots, and
+  snapshots in a world have one part), and the count of registration attempts (it only spaces the
+  retries). The *order* of last use is kept, because eviction depends on it.
+- **Indexes.** An invariant already requires them to match the records. The order in which they list
+  copies is kept.
 
-Revisions, epochs, terms, incarnations, order numbers, job numbers and tokens are kept exactly:
-scripts and fault budgets bound them.
+Revisions, epochs, terms, incarnations, order numbers, job numbers and tokens are kept exactly,
+because scripts and fault budgets bound them.
 """
 
 from __future__ import annotations
@@ -32,11 +32,8 @@ Key = tuple[Any, ...]
 
 
 def _when(due: int, clock: int) -> int:
-    """0: never; 1: has come; 2: has not."""
+    """Return 0 if there is no deadline, 1 if it has passed, or 2 if it is in the future."""
     return 0 if due == 0 else 1 if due <= clock else 2
-
-
-# ---- the directory
 
 
 def _group(g: Group, clock: int) -> Key:
@@ -77,7 +74,7 @@ def _hold(h: Hold) -> Key:
 
 
 def facts_key(state: DirectoryState) -> Key:
-    """What is durable of a directory."""
+    """Return the canonical key of a directory's durable state."""
     meta = state.meta
     clock = meta.clock_ms
     return (
@@ -96,7 +93,7 @@ def facts_key(state: DirectoryState) -> Key:
 
 
 def directory_key(state: DirectoryState) -> Key:
-    """A directory that runs."""
+    """Return the canonical key of a running directory, including its volatile state."""
     clock = state.meta.clock_ms
     touched = sorted(state.access, key=state.access.__getitem__)
     return (
@@ -140,9 +137,6 @@ def directory_key(state: DirectoryState) -> Key:
     )
 
 
-# ---- a node
-
-
 def _place(p: Place) -> Key:
     return (int(p.instance.tier), p.slots, int(p.stage))
 
@@ -168,7 +162,7 @@ def _node_copy(c: NodeCopy) -> Key:
 
 
 def node_key(state: NodeState) -> Key:
-    """A node that runs."""
+    """Return the canonical key of a running node."""
     return (
         tuple(
             [(k.term, k.incarnation, k.number, k.registered, k.over) for k in state.links.values()]
@@ -232,11 +226,8 @@ def node_key(state: NodeState) -> Key:
     )
 
 
-# ---- messages
-
-
 def message_key(target: str, message: Any) -> Key:
-    """A message under way to `target`."""
+    """Return the canonical key of a message in flight to `target`."""
     if type(message) is Inventory:
         message = reports.Inventory(
             message.node,

@@ -1,6 +1,4 @@
-"""A node in a world: the real machine, the byte work it has asked for, and what really lies in its
-tiers.
-"""
+"""A node in a world: the real state machine, its pending storage I/O and its tiers' contents."""
 
 from __future__ import annotations
 
@@ -45,21 +43,22 @@ from pinfold.verify.checker.storage_model import (
 )
 
 FREE: Final = "free"
-"""May happen whenever it can."""
+"""The trigger of an action that can run at any time, without using a fault budget."""
 QUIET: Final = "quiet"
-"""Happens when nothing else is under way; earlier at the price of the fault `early`."""
+"""The trigger of an action that runs when nothing is in flight, or earlier as an `early` fault."""
 BEAT: Final = "beat"
-"""As QUIET, but only while something needs repair; at any other moment at the price of the fault
-`beat`.
+"""The trigger of an action that runs when nothing is in flight and something needs repair.
+
+At any other time, the action counts as a `beat` fault.
 """
 
 
 @define
 class NodeSite:
-    """Treated as frozen.
+    """One state of a node process and its storage. Treat it as immutable.
 
-    `machine` None: the process is down. `injured`: byte work has failed here by a fault, so that
-    copies may be lost.
+    `machine` is None while the process is down. `had_io_fault` means that an injected fault hit
+    this node's storage I/O, so copies may have been lost.
     """
 
     at: int
@@ -91,7 +90,7 @@ def _work_key(work: Transfer) -> Key:
 
 @define
 class Step:
-    """What became of a node by one step; `store`: what lies in the remote stores after it."""
+    """A node after one step. `store` holds the contents of the shared stores after that step."""
 
     site: NodeSite
     store: Cells
@@ -100,8 +99,9 @@ class Step:
 
 @define
 class Move:
-    """Something that can happen to a node by itself. `who`: the client whose death it needs, or
-    -1.
+    """A step that a node can take without receiving a message.
+
+    `dead_client` is the index of a client that must have died first, or -1.
     """
 
     label: tuple[Any, ...]
@@ -109,11 +109,11 @@ class Move:
     take: Callable[[], Step]
     who: int = -1
     done: Any = None
-    """What it came to, once taken (`parties.NodeStep`)."""
+    """The cached `step_cache.NodeStep`, or None until the action is first executed."""
 
 
 def takes(cast: Cast, site: NodeSite, store: Cells, event: Any) -> Step:
-    """The node steps."""
+    """Apply one event to a copy of the node, and check the step's properties."""
     machine = site.machine
     assert machine is not None
     after = machine.copy()
@@ -128,8 +128,9 @@ def takes(cast: Cast, site: NodeSite, store: Cells, event: Any) -> Step:
 
 
 def moves(cast: Cast, site: NodeSite, store: Cells) -> Iterator[Move]:
-    """All that can happen to the node without a message. A label is known before its step is
-    taken.
+    """Yield the node's internal actions: I/O completions, timers, reader exits, crashes, restarts.
+
+    Each action's label is available without executing the action.
     """
     if site.machine is None:
         if cast.file.restarts:
@@ -158,16 +159,13 @@ def moves(cast: Cast, site: NodeSite, store: Cells) -> Iterator[Move]:
             yield Move(("ends", name), "crash_node", lambda: _ended(site, store))
 
 
-# ---- life and death
-
-
 def first(cast: Cast, at: int) -> NodeSite:
-    """A node that has not run yet."""
+    """Return a node that has never been started."""
     return NodeSite(at, 0, None, (), {}, {})
 
 
 def start(cast: Cast, site: NodeSite, store: Cells) -> Step:
-    """A new boot: what a recovery scan found, then the first Tick, which registers."""
+    """Boot a node: deliver the files found on its disk, then a Tick that registers it."""
     boot = site.boot + 1
     config = cast.node_configs[site.at]
     born = NodeSite(
@@ -190,9 +188,9 @@ def _restart(cast: Cast, site: NodeSite, store: Cells) -> Iterator[Move]:
 
 
 def crashed(site: NodeSite, store: Cells, *, done: bool) -> Step:
-    """The process is gone, and with it what is volatile.
+    """Return the node after a crash, which loses everything volatile.
 
-    Byte work that was running on files and stores is `done`, or not.
+    `io_lands` chooses whether I/O in flight on files and shared stores still takes effect.
     """
     cells, files = site.cells, site.files
     if done:
@@ -206,12 +204,9 @@ def crashed(site: NodeSite, store: Cells, *, done: bool) -> Step:
 
 
 def _ended(site: NodeSite, store: Cells) -> Step:
-    """As `crashed`, with a last word to the directory."""
+    """Stop the node as `crash_node` does, but send a final message to the directory."""
     assert site.machine is not None
     return evolve(crashed(site, store, done=False), ready=site.machine.end(NOW))
-
-
-# ---- byte work
 
 
 def _completions(
@@ -230,9 +225,9 @@ def _completions(
 
 
 def _whole(cast: Cast, work: ListStore, store: Cells) -> tuple[InventoryEntry, ...]:
-    """What the sought objects say of themselves.
+    """Return the inventory entries of the sought objects that are complete in the shared store.
 
-    A block's content names its group (`Cast.content`).
+    An object's group is derived from its block checksums (see `Participants.block_checksums`).
     """
     told = []
     for copy in work.sought:
@@ -258,13 +253,8 @@ def _finish(cast: Cast, site: NodeSite, store: Cells, at: int, work: Transfer, w
     return takes(cast, before, done.store, done.event)
 
 
-# ---- timers
-
-
 def _timers(cast: Cast, site: NodeSite, store: Cells) -> Iterator[Move]:
-    """One move for each timer: that timer is due now, all others are still to come, and the node
-    gets a Tick.
-    """
+    """Yield one action per timer, which makes only that timer due and sends the node a Tick."""
     name = cast.nodes[site.at]
     machine = site.machine
     assert machine is not None
@@ -319,14 +309,14 @@ def _release_due(key: tuple[CopyId, Tier], unreleased: Unreleased, state: NodeSt
 
 
 Files = dict[tuple[str, CopyId], tuple[int, bytes]]
-"""Whole files of tiers that outlive a process: `(tier, copy)` -> `(group, manifest)`."""
+"""Complete files in tiers that survive a restart: `(tier, copy)` -> `(group, manifest)`."""
 
 LASTING = Tier.SSD
 
 
 @define
 class Done:
-    """The end of a piece of byte work."""
+    """The completion event of a storage operation, and the storage contents after it."""
 
     event: events.Completion
     cells: Cells
@@ -335,7 +325,7 @@ class Done:
 
 
 def begun(cells: Cells, works: Iterable[Transfer]) -> Cells:
-    """What is destroyed as soon as it is asked for."""
+    """Return the cells after the operations start: writes mark them dirty, releases clear them."""
     for work in works:
         if isinstance(work, StoreBlocks):
             where = cells_of(work.instance, len(work.spec.sizes))
@@ -356,7 +346,7 @@ def finish(
     group_at: Mapping[GroupId, int],
     injured: bool,
 ) -> Done:
-    """Byte work completes: well (`way` ""), `fails`, or `rots`."""
+    """Complete a storage operation. `failure` is "" (success), "fails" or "rots" (corruption)."""
     copy = NO_COPY
     if isinstance(work, CloneInstance):
         copy = work.target.copy
@@ -465,9 +455,7 @@ def _released(work: ReleaseInstance, cells: Cells, files: Files, store: Cells) -
 
 
 def landed(work: Transfer, cells: Cells, files: Files, store: Cells) -> tuple[Cells, Files, Cells]:
-    """Byte work whose process died may still take effect: an object is in a store, or a file is
-    gone.
-    """
+    """Apply I/O that can take effect after its process died: an upload, or a file's deletion."""
     if isinstance(work, ReleaseInstance) and not work.instance.slots:
         done = _released(work, cells, files, store)
         return done.cells, done.files, done.store

@@ -1,6 +1,4 @@
-"""Who takes part in a world: names, addresses, groups and the machines' settings; and the messages
-that are under way.
-"""
+"""A world's participants (names, addresses, groups and configurations) and their messages."""
 
 from __future__ import annotations
 
@@ -21,38 +19,38 @@ from pinfold.verify.checker.storage_model import manifest_of
 from pinfold.verify.checker.world_file import BLOCK_BYTES, WorldFile
 
 NOW: Final = 1
-"""The one instant of every world: no clock moves (see `keys.py`)."""
+"""The constant time in every world. Clocks do not advance (see `keys.py`)."""
 
 DIRECTORY: Final = Peer("directory/0")
 TO_DIRECTORY, TO_NODE, TO_CLIENT = 0, 1, 2
 
 Heard = tuple[tuple[int, int], ...]
-"""`(client, message)`: what clients hear at once."""
+"""`(client index, message ID)` of each response, which its client receives immediately."""
 
 Out = tuple[tuple[int, ...], Heard]
-"""What a step lets out: messages under way, and what clients hear."""
+"""A step's outputs: the IDs of the messages put in flight, and the responses to clients."""
 
 SILENCE: Final[Out] = ((), ())
 
 
 def said(ready: Ready) -> list[Send | Reply]:
-    """What a step sends and answers, in order."""
+    """Return a step's outgoing messages, followed by its replies."""
     return [*ready.send, *ready.reply]
 
 
 @define
 class Message:
-    """A message under way."""
+    """A message in flight, with its recipient."""
 
     kind: int
     at: int
-    """The node's or client's index."""
+    """The index of the receiving node or client."""
     target: str
     body: Any
 
 
 class Cast:
-    """The parties of one world by index, and the pool of its messages."""
+    """The nodes, clients, stores and groups of one world by index, and its interned messages."""
 
     def __init__(self, file: WorldFile) -> None:
         self.file = file
@@ -101,8 +99,9 @@ class Cast:
         )
 
     def content(self, group: int, writer: int) -> tuple[int, ...]:
-        """The checksums of what a client writes of a group: another writer recomputes other
-        bytes.
+        """Return the block checksums that a client writes for a group.
+
+        They differ for each writer, because recomputing KV data yields different bytes.
         """
         blocks = len(self.specs[group].sizes)
         return tuple([1_000 * (group + 1) + 100 * (writer + 1) + block for block in range(blocks)])
@@ -110,10 +109,8 @@ class Cast:
     def manifest(self, group: int, writer: int) -> bytes:
         return manifest_of(self.specs[group], self.content(group, writer))
 
-    # ---- messages
-
     def post(self, target: str, body: Any) -> int:
-        """The number of a message to `target`."""
+        """Return the ID of a message to `target`, adding the message to the pool if it is new."""
         digest = digest_of(message_key(target, body))
         known = self.messages.find(digest)
         if known is not None:
@@ -130,7 +127,7 @@ class Cast:
         return self.messages.put(digest, message)
 
     def let_out(self, ready: Ready) -> Out:
-        """What a `Ready` sends and answers."""
+        """Intern the messages and replies of one `Ready`, and return their IDs."""
         return self.let_all_out((ready,))
 
     def let_all_out(self, readies: Iterable[Ready]) -> Out:

@@ -1,18 +1,18 @@
-"""A world played by hand: one step a line, as counterexamples are told and played again.
+"""Replay of a world from text, one step per line, which is how counterexamples are saved.
 
-    deliver TARGET MESSAGE      a message that is under way arrives; `deposed MESSAGE`: at the
-                                deposed directory
-    drop TARGET MESSAGE         it is lost; `repeat TARGET MESSAGE`: it arrives, and is still under
-                                way
-    finish NODE WORK JOB        byte work completes; `fail ...`, `rot ...`: it fails, or leaves
-                                wrong bytes
-    due PARTY WHAT              something has become due; `tick PARTY`: a Tick with nothing newly
-                                due
+    deliver TARGET MESSAGE   a message in flight arrives
+    deposed TARGET MESSAGE   the message arrives at the deposed directory
+    drop TARGET MESSAGE      the message is lost
+    repeat TARGET MESSAGE    the message arrives, and a duplicate stays in flight
+    finish NODE KIND JOB     storage I/O completes (`fail`: with an error; `rot`: with corruption)
+    due PARTY TIMER          a timer fires
+    tick PARTY               a Tick in which no new timer fires
     crash PARTY, start PARTY, end PARTY, depose directory, commit, exit NODE CLIENT
-    CLIENT VERB ...             a client goes on; `CLIENT again NUMBER`, `CLIENT gives up VERB`
-    rest                        what is left happens, without faults, until the world is at rest
+    CLIENT VERB ...          a client runs its next instruction
+    CLIENT again NUMBER      a client retries (`CLIENT gives up VERB`: abandons a request)
+    rest                     run without faults until the world is quiescent
 
-Brackets tell what happens besides, such as `(dies before it speaks)`. `(2)` names the second of
+Parentheses describe side effects, such as `(dies before it speaks)`. `(2)` selects the second of
 several messages with the same text.
 """
 
@@ -50,7 +50,7 @@ VERBS: Final = (
     "exit",
     "rest",
 )
-"""First words of a line. Any other first word is a client."""
+"""The keywords that can start a line. Any other line starts with a client's name."""
 
 IMPOSSIBLE: Final = "(this can't happen here)"
 REST_STATES_MAX: Final = 200_000
@@ -74,11 +74,8 @@ _LIVES: Final = {"restart": "start", "ends": "end"}
 _WAYS: Final = {"": "finish", "fails": "fail", "rots": "rot"}
 
 
-# ---- a step as a line
-
-
 def line_of(cast: Cast, words: Words, net: Sequence[int]) -> str:
-    """The line that stands for a step; `net`: the messages that are under way before it."""
+    """Format a step as a scenario line. `in_flight` holds the message IDs before the step."""
     beside = [_BESIDE[word] for word in words if isinstance(word, str) and word in _BESIDE]
     if _LOST in words:
         lost = words.index(_LOST)
@@ -110,7 +107,7 @@ def _plain(cast: Cast, words: Words, net: Sequence[int]) -> str:
 
 
 def _letter(cast: Cast, number: int, net: Sequence[int]) -> str:
-    """Target and text of a message, with its place among those under way that read alike."""
+    """Format a message's target and text, with an ordinal to tell look-alikes apart."""
 
     def text(one: int) -> str:
         letter = cast.messages.items[one]
@@ -129,7 +126,7 @@ def _letter(cast: Cast, number: int, net: Sequence[int]) -> str:
 
 
 def _bare(line: str) -> str:
-    """A line without its numbers; names keep theirs."""
+    """Replace each number in a line with `N`, except digits that are part of a name."""
     return re.sub(r"(?<![a-zA-Z\d])\d+", "N", line)
 
 
@@ -137,13 +134,11 @@ def short(peer: str) -> str:
     return "directory" if peer == "directory/0" else peer.partition("/")[2]
 
 
-# ---- playing
-
-
 class Play:
-    """One world, step by step. `lines`: the output of the steps since the caller last emptied it.
+    """A world that is stepped one scenario line at a time.
 
-    Every step is checked as the explorer checks it: a broken invariant is raised, never told.
+    `lines` collects the steps' output until the caller clears it. Each step is checked as in the
+    model checker, and a violation is raised instead of added to `lines`.
     """
 
     def __init__(self, file: WorldFile) -> None:
@@ -152,10 +147,10 @@ class Play:
         self.lines: list[str] = []
 
     def do(self, words: Sequence[str]) -> None:
-        """One line.
+        """Execute one scenario line.
 
-        A step that can't happen in this state changes nothing, and says so; if there is just one
-        that differs in nothing but its numbers, it happens instead, and is named.
+        If the step is not enabled but exactly one enabled step differs only in its numbers, execute
+        and print that step. Otherwise print `IMPOSSIBLE` and change nothing.
         """
         if list(words) == ["rest"]:
             self.rest()
@@ -179,7 +174,7 @@ class Play:
         self.state = after
 
     def rest(self) -> None:
-        """Go to rest without faults, by the first way that is found.
+        """Advance to the first quiescent state that a search without faults finds.
 
         Raises `InvariantViolation` (LIVE-1) if there is none.
         """
@@ -202,10 +197,8 @@ class Play:
             "LIVE-1", f"quiescence is unreachable in {len(seen):,} states from here: {why}"
         )
 
-    # ---- what came of it
-
     def _tell(self, after: State, out: Any) -> None:
-        """In the order of a `Ready`: records, what is under way, byte work, what clients hear."""
+        """Append a step's output in `Ready` order: records, messages, storage I/O, replies."""
         cast = self.world.cast
         sent, heard = out
         self.lines += self._records(after)
@@ -215,7 +208,7 @@ class Play:
         self.lines += told[: len(sent)] + self._works(after) + told[len(sent) :]
 
     def _records(self, after: State) -> list[str]:
-        """Records of groups that differ."""
+        """Format the group records that the step changed."""
         directories = self.world.parties.directories.items
         before, now = directories[self.state[DIR]].machine, directories[after[DIR]].machine
         if before is None or now is None:
@@ -237,7 +230,7 @@ class Play:
         return lines
 
     def _works(self, after: State) -> list[str]:
-        """Byte work that has begun."""
+        """Format the storage operations that the step started."""
         nodes, lines = self.world.parties.nodes.items, []
         for place in range(NODES, self.world.clients):
             known = {work.job for work in nodes[self.state[place]].works}
@@ -257,7 +250,7 @@ class Play:
 
 
 def script_of(world: World, found: Found) -> list[str]:
-    """The lines of the steps to what is wrong."""
+    """Return the steps of a counterexample as scenario lines."""
     return [
         line_of(world.cast, label[0], state[world.fixed :])
         for state, label in found.path
@@ -266,10 +259,10 @@ def script_of(world: World, found: Found) -> list[str]:
 
 
 def scenario(file: WorldFile, script: list[str], found: Found, mutant: str) -> str:
-    """The whole text.
+    """Return the text of a scenario file that replays a counterexample.
 
-    Without a mutant the shipped machines themselves break at the last step, so that step has no
-    output.
+    Without a mutant, the last step of a safety violation fails in the production code, so that step
+    has no recorded output.
     """
     command = f"pinfold check --world {file.name}" + (f" --mutant {mutant}" if mutant else "")
     blocks = [

@@ -1,13 +1,12 @@
-"""Distinct values under small numbers, so that a world state is a tuple of numbers.
+"""Interning of values as small integer IDs, so that a world state is a tuple of integers.
 
-A machine is deterministic. So what it does depends on its own state and the event alone, and has to
-be computed once for each pair, however many states of the world that pair is part of. That is where
-the explorer's speed comes from: the real machines run once per distinct (state, event), and the
-world's states are combined from numbers.
+A state machine is deterministic, so each (state, event) pair needs to be computed only once,
+however many world states contain it. This makes the model checker fast: the real state machines run
+once per distinct pair, and world states are combined from IDs.
 
-Two values are the same if 128-bit blake2b digests of their canonical keys are. The odds that any
-two of `n` different ones meet are below n**2 / 2**129 and printed with each verdict; a world state
-itself is kept exactly, as the numbers of its parts.
+Two values are equal if the 128-bit BLAKE2b digests of their canonical keys are equal. The
+probability of a collision among `n` different values is below n**2 / 2**129, and is reported with
+each verdict. World states are not hashed: each is stored exactly, as the IDs of its parts.
 """
 
 from __future__ import annotations
@@ -22,8 +21,9 @@ T = TypeVar("T")
 
 
 def digest_of(key: object) -> bytes:
-    """The digest of a canonical key: nested tuples of int, str, bytes, bool and None, whose `repr`
-    is unambiguous.
+    """Return the 128-bit digest of a canonical key.
+
+    A key consists of nested tuples of int, str, bytes, bool and None, whose `repr` is unambiguous.
     """
     return blake2b(repr(key).encode(), digest_size=16).digest()
 
@@ -33,7 +33,7 @@ class PoolFull(WorldError):
 
 
 class Pool(Generic[T]):
-    """Values in the order in which they were found, at most `2**bits` of them."""
+    """Up to `2**bits` distinct values, with IDs in the order of their discovery."""
 
     def __init__(self, bits: int = 32) -> None:
         self.bits = bits
@@ -44,11 +44,11 @@ class Pool(Generic[T]):
         return len(self.items)
 
     def find(self, digest: bytes) -> int | None:
-        """The number of the value with this digest."""
+        """Return the ID of the value with this digest, or None if there is none."""
         return self._numbers.get(digest)
 
     def put(self, digest: bytes, item: T) -> int:
-        """The number of the value with this digest; `item` becomes it if there is none yet."""
+        """Return the ID of the value with this digest, adding `item` if the digest is new."""
         number = self._numbers.setdefault(digest, len(self.items))
         if number == len(self.items):
             if number >> self.bits:
@@ -61,9 +61,7 @@ class Pool(Generic[T]):
 
 
 def collision_odds(values: int) -> float:
-    """An upper bound of the odds that two of so many different values have the same 128-bit
-    digest.
-    """
+    """Return an upper bound on the probability that two of `values` 128-bit digests collide."""
     return values * values / 2.0**129
 
 
@@ -74,9 +72,9 @@ CLIENT_BITS: Final = 16
 
 
 class Fields:
-    """Where each part stands.
+    """The bit field of each part of a packed state.
 
-    `top`: from where on the number of the messages under way stands, which has no bound.
+    The bits from `top` upward hold the ID of the messages in flight, which has no upper bound.
     """
 
     def __init__(self, widths: Sequence[int]) -> None:
@@ -93,26 +91,25 @@ class Fields:
         self.low: Final = (1 << shift) - 1
 
     def pack(self, parts: Iterable[int]) -> int:
-        """The number of these parts, with nothing under way."""
+        """Pack the IDs of a state's parts into one integer, with no messages in flight."""
         return sum([number << shift for number, shift in zip(parts, self.shifts, strict=True)])
 
     def unpack(self, state: int) -> tuple[int, ...]:
-        """The parts of a state, without its messages."""
+        """Return the IDs of a packed state's parts, without its messages."""
         return tuple(
             [(state & mask) >> shift for mask, shift in zip(self.masks, self.shifts, strict=True)]
         )
 
     def mask(self, places: Iterable[int]) -> int:
-        """The mask of some parts."""
+        """Return the bit mask of the parts at these positions."""
         return sum([self.masks[place] for place in places])
 
 
 class UnderWay:
-    """Numbers of sorted tuples of messages: those that are under way, and those that are sent
-    together.
+    """Interned multisets of messages: those in flight, and those that one step sends.
 
-    `mask_of(message)`: which parts of a state it meets. Numbers of messages stand at `top`, in
-    front of the parts.
+    `mask_of(message)` returns the mask of the state parts that the message's delivery depends on.
+    Message IDs are shifted left by `top`, above the parts.
     """
 
     def __init__(self, top: int, mask_of: Callable[[int], int]) -> None:
@@ -124,7 +121,7 @@ class UnderWay:
         self._grown: dict[tuple[int, int], int] = {}
 
     def number(self, messages: Iterable[int]) -> int:
-        """The number of these messages together."""
+        """Return the ID of this multiset of messages."""
         key = tuple(sorted(messages))
         number = self._numbers.setdefault(key, len(self.items))
         if number == len(self.items):
@@ -132,7 +129,7 @@ class UnderWay:
         return number
 
     def grown(self, these: int, more: int) -> int:
-        """What is added to a state with these messages under way when more are sent."""
+        """Return the change of a packed state when the set `sent` joins the set `current`."""
         key = (these, more)
         added = self._grown.get(key)
         if added is None:
@@ -141,9 +138,7 @@ class UnderWay:
         return added
 
     def each(self, these: int) -> list[tuple[int, int, int]]:
-        """`(message at `top`, mask of what it meets, number of the others)` of each different
-        message.
-        """
+        """Return `(message ID << top, mask, ID of the remaining set)` per distinct message."""
         found = self._others.get(these)
         if found is None:
             found = self._others[these] = []

@@ -1,8 +1,7 @@
-"""What is checked: of each step of a machine, of what lies in its tiers, and between the parties of
-a world.
+"""The properties that the model checker asserts: of steps, of storage, and across participants.
 
-A step is checked once per distinct (state, event), a pair of parties once per distinct pair.
-Everything here raises `InvariantViolation` with the id of the invariant that it belongs to.
+Each distinct (state, event) pair is checked once, and so is each distinct pair of participant
+states. Every check raises `InvariantViolation` with the ID of the violated invariant.
 """
 
 from __future__ import annotations
@@ -32,8 +31,9 @@ from pinfold.verify.checker.storage_model import Cells, cells_of, found, manifes
 from pinfold.verify.checker.world_file import WorldFile
 
 BOOKS = ("groups", "copies", "holds", "sessions", "nodes")
-"""The facts that a refused command leaves alone: all except the stored answer and the lease of its
-session.
+"""The tables that a refused command must not change.
+
+A refusal may change only its stored response and its own session's lease.
 """
 INDEXES = (
     "group_of",
@@ -66,14 +66,11 @@ def _must(true: bool, invariant: str, what: str) -> None:
 
 
 def same(a: DirectoryState, b: DirectoryState, tables: Iterable[str]) -> str:
-    """The first of these tables in which two states differ, or ""."""
+    """Return the name of the first of `tables` in which two states differ, or "" if none does."""
     for name in tables:
         if getattr(a, name) != getattr(b, name):
             return name
     return ""
-
-
-# ---- one step of a directory
 
 
 def after_directory_step(before: Directory, after: Directory, event: Any, ready: Ready) -> None:
@@ -94,7 +91,7 @@ def after_directory_step(before: Directory, after: Directory, event: Any, ready:
 
 
 def _repeated(after: Directory, event: Any, ready: Ready) -> None:
-    """ONCE-1: a second delivery changes no fact, and answers a command as the first did."""
+    """ONCE-1: a duplicate changes no durable state, and a command gets the same response."""
     if type(event) not in REPEATABLE or after.state.halted:
         return
     twice = after.copy()
@@ -110,7 +107,7 @@ def _repeated(after: Directory, event: Any, ready: Ready) -> None:
 
 
 def _refused(before: Directory, after: Directory, ready: Ready) -> None:
-    """REFUSE-1: a refused command leaves everything as it was."""
+    """REFUSE-1: a refused command changes no record, reservation or other session's lease."""
     for reply in ready.reply:
         answer = reply.message.answer if isinstance(reply.message, Answered) else None
         if (
@@ -143,9 +140,9 @@ def _refused(before: Directory, after: Directory, ready: Ready) -> None:
 
 
 def _granted(before: Directory, event: Command, ready: Ready) -> None:
-    """HOLD-1: an evict that does not wait needs a group without holds.
+    """HOLD-1: an immediate eviction is accepted only for a group without holds.
 
-    A move needs one without pins, or `allow_pinned`.
+    A move is accepted only for a group without pins, or with `allow_pinned`.
     """
     state = before.state
     answer = (
@@ -172,9 +169,7 @@ def _granted(before: Directory, event: Command, ready: Ready) -> None:
 
 
 def _goes_on(before: DirectoryState, after: DirectoryState) -> None:
-    """MOVE-1: a source that is given up because of time does not end a move whose target can still
-    be made in time.
-    """
+    """MOVE-1: a timeout of a move's source does not lose the group while the target can finish."""
     for group_id, group in before.groups.items():
         target = _copy(before, group_id, group.target)
         later = after.groups.get(group_id)
@@ -193,12 +188,12 @@ def _goes_on(before: DirectoryState, after: DirectoryState) -> None:
 
 
 def _spares(before: DirectoryState, after: DirectoryState) -> None:
-    """HOLD-1: whoever makes room evicts nothing that is pinned."""
+    """HOLD-1: eviction for capacity never selects a pinned group."""
     for group_id, group in after.groups.items():
         was = before.groups[group_id]
         if was.state is State.WRITING or group.reason is Reason.LOST:
-            # A failed write or a lost owner is no eviction; `holds_are_kept` checks that pinned
-            # copies stay.
+            # A failed write or a lost owner is not an eviction. `check_holds_preserved` checks that
+            # pinned copies stay.
             continue
         if group.state is State.EVICTING and was.state is not State.EVICTING and not was.leaving:
             pinned = any(copy.id in after.pinned for copy in after.copies[group_id])
@@ -206,8 +201,9 @@ def _spares(before: DirectoryState, after: DirectoryState) -> None:
 
 
 def holds_are_kept(before: DirectoryState, after: DirectoryState) -> None:
-    """USE-1, HOLD-1: no step breaks a hold by its own decision; HOLD-1: nobody gets a hold on what
-    can't be read.
+    """USE-1, HOLD-1: the directory never breaks a hold by its own decision.
+
+    COPY-2: it grants no hold on a copy whose node is unreachable.
     """
     for hold_id, hold in after.holds.items():
         was = before.holds.get(hold_id)
@@ -241,8 +237,9 @@ def _copy(state: DirectoryState, group: GroupId, copy_id: CopyId) -> Copy | None
 
 
 def record_is_ordered(state: DirectoryState) -> None:
-    """Rules 3 and 9: a writer has a session; a copy that is being made or freed is at a node whose
-    lease holds.
+    """Check that each writer has a session, and each INCOMING or FREEING copy has a live node.
+
+    See Writes and "Node leases and rejoining" in protocol.md.
     """
     for group in state.groups.values():
         _must(
@@ -261,7 +258,7 @@ def record_is_ordered(state: DirectoryState) -> None:
 
 
 def _stale_report(before: Directory, after: Directory, event: Report | Inventory) -> None:
-    """FENCE-1: a report of another incarnation, or of a node that has lapsed, has no effect."""
+    """FENCE-1: a report from another incarnation, or after lease expiry, has no effect."""
     node = before.state.nodes.get(event.node)
     if node is not None and node.alive and node.incarnation == event.incarnation:
         return
@@ -276,9 +273,7 @@ def _stale_report(before: Directory, after: Directory, event: Report | Inventory
 def durable_before_said(
     machine: Directory, tables: dict[str, dict[Any, Any]], readies: Iterable[Ready]
 ) -> None:
-    """DUR-1: when outputs leave, a restart from what is durable would find the facts that they rest
-    on.
-    """
+    """DUR-1: outputs are released only after the state that they depend on is durable."""
     again = Directory.load(tables)
     table = same(machine.state, again, (*DURABLE, *INDEXES))
     _must(not table, "DUR-1", f"{table} differs from the durable state")
@@ -308,9 +303,6 @@ def after_restart(durable: DirectoryState, machine: Directory) -> None:
     )
 
 
-# ---- one step of a node
-
-
 def after_node_step(before: Node, after: Node, event: Any, ready: Ready) -> None:
     node_invariants.check_node(after.state, after.config)
     node_invariants.links_never_fall(before.state, after.state)
@@ -321,8 +313,9 @@ def after_node_step(before: Node, after: Node, event: Any, ready: Ready) -> None
 
 
 def _order(before: Node, after: Node, event: Order, ready: Ready) -> None:
-    """FENCE-1: a node acts on an order of its incarnation under a number above the last, and on
-    each once.
+    """FENCE-1: a node executes an order at most once, and only if the order is current.
+
+    A current order has the node's incarnation and a higher (term, number) than the last one.
     """
     link = before.state.links[event.shard]
     fresh = event.incarnation == link.incarnation and (event.term, event.number) > (
@@ -344,8 +337,9 @@ def _order(before: Node, after: Node, event: Order, ready: Ready) -> None:
 
 
 def _room(before: Node, event: Order, ready: Ready) -> None:
-    """CAP-1, rule 11: a node refuses for room only because of bytes that the directory no longer
-    counts.
+    """CAP-1: a node lacks reserved space only because of data that the directory no longer counts.
+
+    See Capacity in protocol.md.
     """
     failed = [
         fact
@@ -362,8 +356,8 @@ def _room(before: Node, event: Order, ready: Ready) -> None:
         or before.state.quarantine
     )
     link = before.state.links[event.shard]
-    # What came back with an older registration may be in no record any more, so that nobody counts
-    # it until it is freed.
+    # A copy from an earlier registration may no longer have a record, so the directory does not
+    # count it although it occupies space until it is freed.
     older = any(copy_id.revision < link.incarnation for copy_id in before.state.copies)
     current = event.term == link.term and not older
     _must(
@@ -374,7 +368,7 @@ def _room(before: Node, event: Order, ready: Ready) -> None:
 
 
 def _verified(before: Node, after: Node, event: Any) -> None:
-    """COPY-1: a copy becomes readable only when byte work has looked at all of its bytes."""
+    """COPY-1: a copy becomes readable only after storage I/O has verified all of its data."""
     if isinstance(event, InstanceVerified | InstanceCloned | InstanceFound):
         return
     for copy_id, copy in after.state.copies.items():
@@ -386,9 +380,7 @@ def _verified(before: Node, after: Node, event: Any) -> None:
 
 
 def bytes_are_there(machine: Node | None, cells: Cells, injured: bool) -> None:
-    """COPY-1, USE-1: what a node calls verified really is the content of its manifest, in the place
-    where it says.
-    """
+    """COPY-1, USE-1: the stored data of each verified instance exists and matches its manifest."""
     if machine is None or injured:
         return
     for copy in machine.state.copies.values():
@@ -403,15 +395,11 @@ def bytes_are_there(machine: Node | None, cells: Cells, injured: bool) -> None:
                 _must(same_bytes, "BYTES-1", f"{copy.id} differs from the verified data")
 
 
-# ---- directory against node
-
 KEEPS_BYTES = (Role.AUTHORITATIVE, Role.REPLICA, Role.RETIRING)
 
 
 def record_and_node(state: DirectoryState, machine: Node, boot: str, injured: bool) -> None:
-    """COPY-2, MOVE-2: while a node is registered, it has the verified bytes of all copies that its
-    record lists as kept.
-    """
+    """COPY-2, MOVE-2: a registered node has verified data for each copy recorded as kept."""
     name = machine.config.name
     record = state.nodes.get(name)
     link = machine.state.links[0]
@@ -427,7 +415,7 @@ def record_and_node(state: DirectoryState, machine: Node, boot: str, injured: bo
 
 
 def record_and_stores(state: DirectoryState, store: Cells, names: Iterable[str]) -> None:
-    """COPY-2: what the record says lies in a remote store lies there."""
+    """COPY-2: each object that the directory records in a shared store exists there."""
     objects = {cell[:3] for cell in store}
     for name in names:
         for copy_id, group_id in state.copies_at.get(NodeName(name), {}).items():
@@ -438,15 +426,13 @@ def record_and_stores(state: DirectoryState, store: Cells, names: Iterable[str])
 
 
 HARMFUL = ("crash_node", "crash_client", "expire", "lapse", "early", "fail", "rot")
-"""Faults by which a group, a hold or a write may be lost. Lost, late and doubled messages are not
-among them.
-"""
+"""Faults that can lose a group, a hold or a write. Lost, late and duplicate messages cannot."""
 
 
 def nothing_lost_without_a_fault(
     state: DirectoryState, file: WorldFile, left: tuple[int, ...]
 ) -> None:
-    """INV-1, MOVE-1: no group is said to be lost where no fault has happened that could lose it."""
+    """INV-1, MOVE-1: no group is declared lost unless a fault that can lose data has occurred."""
     if any(
         had != now for (fault, had), now in zip(file.faults, left, strict=True) if fault in HARMFUL
     ):

@@ -1,5 +1,8 @@
-"""When a world is at rest: directory, nodes and stores have nothing to do, and agree to the copy
-(CAP-1, COPY-2, HOLD-2); and when repair has something to do: a heartbeat, an inventory, a scan.
+"""Quiescence and repair conditions of a world.
+
+A world is quiescent when the directory, nodes and stores have no work left and agree on every copy
+(CAP-1, COPY-2, HOLD-2). The repair conditions decide when a heartbeat, an inventory or a scan has
+work to do.
 """
 
 from __future__ import annotations
@@ -18,7 +21,7 @@ from pinfold.verify.checker.storage_model import Cells
 
 
 def why_not(cast: Cast, directory: DirectorySite, nodes: Sequence[NodeSite], store: Cells) -> str:
-    """The first thing that still has to happen, or ""."""
+    """Return the first reason why the cluster is not quiescent, or "" if it is."""
     if directory.machine is None:
         return "the directory is down"
     if directory.held:
@@ -87,13 +90,8 @@ def _stores(cast: Cast, state: DirectoryState, store: Cells) -> str:
     return ""
 
 
-# ---- repair
-
-
 def node_needs_repair(state: DirectoryState, site: NodeSite) -> bool:
-    """Whether a heartbeat or an inventory of this node could tell the directory something, or a
-    reply could tell the node.
-    """
+    """Return whether a heartbeat or inventory could correct the directory or this node."""
     if site.machine is None:
         return False
     node = site.machine.state
@@ -128,8 +126,10 @@ def node_needs_repair(state: DirectoryState, site: NodeSite) -> bool:
 
 
 def stores_need(cast: Cast, state: DirectoryState, nodes: Sequence[NodeSite], store: Cells) -> str:
-    """What a steward that orders reach has to do: `repair` frees what the record lets go; then a
-    `scan` finds unknown objects.
+    """Return the work that a reachable steward has to do in a shared store, or "" if there is none.
+
+    "repair" deletes objects that the directory is freeing. After that, "scan" finds objects that
+    have no record.
     """
     found = ""
     for name in cast.stores:
@@ -152,7 +152,7 @@ def stores_need(cast: Cast, state: DirectoryState, nodes: Sequence[NodeSite], st
 
 
 def _hears(state: DirectoryState, site: NodeSite) -> bool:
-    """Whether orders of this directory have an effect at the node."""
+    """Return whether the node runs in the recorded incarnation, and so accepts orders."""
     if site.machine is None:
         return False
     link = site.machine.state.links[0]

@@ -1,5 +1,4 @@
-"""An application that runs the real client state machine in a world: the script lines that start
-with `call`.
+"""An application that runs the real client state machine, for scripts of `call` lines.
 
 Responses wait in an inbox, so they can arrive in any order and after timeouts. The client's clock
 advances only when its timer fires, by at least one retry interval, so a call's deadline bounds its
@@ -45,14 +44,14 @@ LEASE_MS: Final = 10_000
 
 @define
 class Caller:
-    """The client machine, and what it has told the application. Treated as frozen."""
+    """The real client state machine, and the results that it returned. Treat it as immutable."""
 
     machine: Client
     now: int = 0
     inbox: tuple[int, ...] = ()
     running: Instruction | None = None
     kept: tuple[HoldId, ...] = ()
-    """Pins that the application has been given and has not released."""
+    """Pins that the application has received and has not released."""
     stored: tuple[CopyId, ...] = ()
     unstored: tuple[bytes, ...] = ()
     """Manifests of puts that were reported as definite failures."""
@@ -77,7 +76,7 @@ class Caller:
 
 
 def started(cast: Cast, site: ActorSite) -> Caller:
-    """A client whose session is open."""
+    """Return an application whose client already has an open session."""
     name, limit_ms = cast.clients[site.at], RETRIES * RETRY_MS
     config = ClientConfig(
         Peer(f"client/{name}"),
@@ -104,7 +103,7 @@ def hears(site: ActorSite, number: int) -> ActorSite:
 
 
 def moves(cast: Cast, script: Script, site: ActorSite) -> Iterator[Move]:
-    """Receive any response, time out, cancel, or make the next call."""
+    """Yield the application's actions: receive any response, time out, cancel, or make a call."""
     caller: Caller = site.caller
     name = cast.clients[site.at]
     for at, number in enumerate(caller.inbox):
@@ -154,7 +153,10 @@ def _operation(cast: Cast, site: ActorSite, one: Instruction) -> Op:
 def _step(
     cast: Cast, site: ActorSite, caller: Caller, event: Any, label: tuple[str, ...], when: str
 ) -> Move:
-    """A violation is kept in the state, so that it is reported only if the move is taken."""
+    """Step the client with one event, and return the result as an action.
+
+    A violation is stored in the resulting state, so it is reported only if the action is taken.
+    """
     after = evolve(caller, machine=caller.machine.copy())
     ready = after.machine.step(event, after.now)
     for finding in audit(after.machine.state, after.machine.config):
@@ -198,7 +200,7 @@ def _complete(
 
 
 def check(caller: Caller, state: DirectoryState) -> None:
-    """What the application was told agrees with the directory's records."""
+    """Check that the results returned to the application agree with the directory's records."""
     if caller.violation is not None:
         raise InvariantViolation(*caller.violation)
     for group in state.groups.values():

@@ -1,4 +1,4 @@
-"""What a client in a world hears, learns from it, and believes afterwards."""
+"""How a world's client handles responses, and checks of what it learned against the cluster."""
 
 from __future__ import annotations
 
@@ -28,13 +28,14 @@ from pinfold.verify.checker.scripted_client import (
 from pinfold.verify.checker.storage_model import cells_of, found, manifest_of
 
 Sends = tuple[tuple[str, Any], ...]
-"""`(target, message)` of each message that goes out."""
-
-# ---- hearing
+"""`(target, message)` of each outgoing message."""
 
 
 def hears(cast: Cast, script: Script, site: ActorSite, number: int) -> tuple[ActorSite, Sends]:
-    """A message arrives; the client may go on with the second half of a write at once."""
+    """Deliver a message to a client, and return the new client and the messages that it sends.
+
+    For example, the client answers `Written` with `EndWrite` immediately.
+    """
     message = cast.messages.items[number].body
     if not site.alive:
         return site, ()
@@ -114,7 +115,7 @@ def _with(known: tuple[Known, ...], new: Known) -> tuple[Known, ...]:
 
 
 def _hears_node(cast: Cast, site: ActorSite, message: Any) -> tuple[ActorSite, Sends]:
-    """An answer of a node to the request that is out; anything else is late and dropped."""
+    """Handle a node's response. A response that does not match the pending request is dropped."""
     if site.request is None or message.token != site.request[2].token:
         if isinstance(message, r.Guarded):
             return site, _give_back(cast, site, message)
@@ -152,9 +153,7 @@ def _hears_node(cast: Cast, site: ActorSite, message: Any) -> tuple[ActorSite, S
 
 
 def _give_back(cast: Cast, site: ActorSite, message: r.Guarded) -> Sends:
-    """A guard that came after its client had given up is let go at once, unless it is one that the
-    client has.
-    """
+    """Release a guard that was granted after the client gave up, unless the client is using it."""
     if any(
         one.guard == message.guard and str(one.node) == f"node/{message.node}"
         for one in site.touched
@@ -165,11 +164,8 @@ def _give_back(cast: Cast, site: ActorSite, message: r.Guarded) -> Sends:
     return ((node, r.Let(Peer(f"client/{name}"), f"late@{node}", message.guard)),)
 
 
-# ---- what it believes
-
-
 def believes_record(site: ActorSite, state: DirectoryState) -> None:
-    """HOLD-1, DUR-1: while the session lives, what it was told is in the record."""
+    """HOLD-1, DUR-1: the directory retains a live session's acknowledged commands and holds."""
     if site.caller is not None:
         real_client.check(site.caller, state)
     if not site.alive or site.ended or site.session not in state.sessions:
@@ -193,9 +189,7 @@ def believes_record(site: ActorSite, state: DirectoryState) -> None:
 
 
 def believes_bytes(cast: Cast, site: ActorSite, node: NodeSite) -> None:
-    """USE-1: what it reads in place, under a guard that it has not let go, is what it was
-    promised.
-    """
+    """USE-1: data that a client reads zero-copy stays unchanged until it releases its guard."""
     machine = node.machine
     if machine is None:
         return

@@ -1,8 +1,7 @@
-"""A client in a world: it follows a script, sends real commands under rising numbers, and keeps
-what it has heard.
+"""A scripted client, which sends real commands with sequence numbers and records the responses.
 
-It models only what the other two machines can see of a client. What it learns and believes is in
-`hearing.py`. `caller.py` runs the real client machine instead.
+It models only what the directory and the nodes can observe of a client. `responses.py` handles its
+responses, and `real_client.py` runs the real client state machine instead.
 """
 
 from __future__ import annotations
@@ -27,7 +26,10 @@ CRASH: Final = "crash_client"
 
 @define
 class Known:
-    """A copy that the client has heard of. `writes`: it is its writer."""
+    """A copy that the client learned of from a response.
+
+    `writes` means that the client is the copy's writer.
+    """
 
     group: int
     copy: CopyId
@@ -45,7 +47,7 @@ class Held:
 
 @define
 class Touched:
-    """Bytes that the client reads in place, under a guard."""
+    """A zero-copy read in progress under a guard, with the checksums that the client expects."""
 
     group: int
     node: Peer
@@ -58,9 +60,9 @@ class Touched:
 
 @define
 class Asked:
-    """A command without an answer.
+    """A command that has no response yet.
 
-    `again`: it was refused at the door and may be sent again at once.
+    `can_retry`: the directory refused to admit it, so the client may resend it immediately.
     """
 
     sequence: int
@@ -72,26 +74,26 @@ class Asked:
 
 @define
 class ActorSite:
-    """Treated as frozen."""
+    """One state of a client in a world. Treat it as immutable."""
 
     at: int
     session: SessionId
     alive: bool = True
     ended: bool = False
-    """It has been told that its session is over."""
+    """Whether the directory has told the client that its session has ended."""
     line: int = 0
     next_sequence: int = 1
     asked: tuple[Asked, ...] = ()
     request: tuple[int, str, Any] | None = None
-    """`(group, phase, message)`: a request to a node that has no answer yet."""
+    """`(group, phase, message)` of the unanswered request to a node, or None."""
     heard: tuple[tuple[int, int], ...] = ()
-    """`(sequence, message)` of the answers that the directory may still replay."""
+    """`(sequence, message ID)` of each received response that the directory may still replay."""
     known: tuple[Known, ...] = ()
     moves: tuple[tuple[int, CopyId], ...] = ()
     holds: tuple[Held, ...] = ()
     touched: tuple[Touched, ...] = ()
     caller: Any = None
-    """The `Caller` of a script of calls."""
+    """The `real_client.Application` if the script consists of `call` lines, otherwise None."""
 
     @property
     def key(self) -> Key:
@@ -140,11 +142,8 @@ def held_of(site: ActorSite, group: int, *, pin: bool) -> Held | None:
     )
 
 
-# ---- acting
-
-
 def moves(cast: Cast, script: Script, site: ActorSite) -> Iterator[Move]:
-    """What the client may do next."""
+    """Yield the client's possible actions: crash, retry, give up, or run the next instruction."""
     if not site.alive:
         return
     name = cast.clients[site.at]
@@ -181,7 +180,7 @@ def _target(site: ActorSite, message: Any) -> str:
 
 
 def _next(cast: Cast, script: Script, site: ActorSite, name: str) -> Iterator[Move]:
-    """The next line that can be followed."""
+    """Yield the enabled alternatives of the next script line, skipping lines that have none."""
     while site.line < len(script):
         found = False
         for which, instruction in enumerate(script[site.line]):
@@ -197,7 +196,7 @@ def _next(cast: Cast, script: Script, site: ActorSite, name: str) -> Iterator[Mo
 def _follow(
     cast: Cast, script: Script, site: ActorSite, one: Instruction, which: int, name: str
 ) -> Move | None:
-    """One instruction begun; None if its subject is not there."""
+    """Return the action that starts an instruction, or None if the instruction does not apply."""
     label = (name, one.verb, *filter(None, (one.group, one.place, one.flag)))
     if one.verb == "die":
         return Move(label, FREE, dead(site))
@@ -275,7 +274,7 @@ def _body(cast: Cast, site: ActorSite, one: Instruction, group: int) -> c.Body:
 
 
 def _request(cast: Cast, site: ActorSite, one: Instruction, label: tuple[str, ...]) -> Move | None:
-    """A request to a node."""
+    """Return the action that sends a request to a node, or None if the copy or guard is missing."""
     group = cast.groups.index(one.group)
     known = known_of(site, group)
     touched = next((other for other in site.touched if other.group == group), None)
@@ -294,7 +293,7 @@ def _request(cast: Cast, site: ActorSite, one: Instruction, label: tuple[str, ..
     if known is None or not known.node or (one.verb == "write") is not known.writes:
         return None
     if one.verb == "write":
-        # Its end travels with it.
+        # With the flag `whole`, the write carries its manifest and needs no separate `EndWrite`.
         manifest = cast.manifest(group, site.at) if one.flag == "whole" else b""
         message = r.Write(
             peer, token, known.copy, blocks, cast.content(group, site.at), manifest=manifest
@@ -329,8 +328,9 @@ BARE: Final = ("release", *ENDS)
 
 @define(frozen=True)
 class Instruction:
-    """`group` and `place` as they were written, "" where there is none; `place` is a node or
-    store.
+    """One parsed script instruction.
+
+    `group` and `place` (a node or a shared store) are names from the script, or "" if omitted.
     """
 
     verb: str
@@ -342,13 +342,16 @@ class Instruction:
 
 
 Script = tuple[tuple[Instruction, ...], ...]
-"""Each entry: the alternatives of one line."""
+"""A client's script: for each line, its alternative instructions."""
 
 
 def parse_script(
     world: str, lines: Sequence[str], groups: Sequence[str], places: Sequence[str]
 ) -> Script:
-    """Raises `WorldFileError`."""
+    """Parse a client's script. Raises `WorldFileError`.
+
+    `die` is appended unless the last line already ends the client.
+    """
     script = tuple(
         tuple(_instruction(world, part, groups, places) for part in line.split("|"))
         for line in lines

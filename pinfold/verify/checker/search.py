@@ -1,12 +1,11 @@
-"""Breadth first over a world: every state once, the shortest way to what is wrong, and whether rest
-can be reached from all.
+"""Breadth-first search of a world, for shortest counterexamples and for liveness.
 
-`explore` knows nothing of directories: it takes anything with `initial`, `successors`, `check`,
-`why_not_quiescent` and `shown`. The graph of steps that are no faults is kept, so that LIVE-1 can
-be decided: once faults stop, from every state a quiescent one can be reached.
+`explore` is independent of pinfold's protocol: it accepts any `Explorable`, and visits each state
+once. It stores the graph of fault-free steps in order to decide LIVE-1: once faults stop, a
+quiescent state is reachable from every state.
 
-Of a state are kept: its key in one dictionary, its number, the number of its parent, and those of
-the states that follow, in flat arrays.
+One dictionary maps each state's key to its number. Flat arrays hold the numbers of each state's
+parent and successors.
 """
 
 from __future__ import annotations
@@ -25,22 +24,25 @@ from attrs import define, field
 from pinfold.core.errors import InvariantViolation
 
 Key = Any
-"""A state as the world tells it apart from others: hashable."""
+"""A hashable value that identifies a state of a world."""
 Shown = tuple[int, ...]
-"""A state as people and tools are shown it."""
+"""A state in the form that counterexamples show to people and tools."""
 Label = tuple[tuple[Any, ...], Any]
-"""`(what happened, what it let out)`."""
+"""`(description of a step, its outputs)`."""
 NOTHING: Label = ((), ())
 
 NUMBER: Final = r"(?<![a-zA-Z\d])\d+"
-"""Of a label's words: a number that is no part of a name."""
+"""Matches a number in a step's text, except digits that are part of a name."""
 TIMES: Final = 4
-"""The same steps so many times in a row are a livelock. Seldom are so many messages of one kind
-under way at once.
+"""The number of consecutive repetitions of a step sequence that counts as a livelock.
+
+So many messages of one kind are rarely in flight at once.
 """
 
 
 class Explorable(Protocol):
+    """The interface of a world that `explore` can search."""
+
     @property
     def trying(self) -> Label:
         """The label of the step that is being computed or checked."""
@@ -51,21 +53,29 @@ class Explorable(Protocol):
 
     def initial(self) -> Key: ...
 
-    def successors(self, state: Key, /) -> list[tuple[Key, bool, Label]]: ...
+    def successors(self, state: Key, /) -> list[tuple[Key, bool, Label]]:
+        """Return `(next state, whether the step is a fault, label)` for each enabled step."""
+        ...
 
-    def check(self, state: Key, /) -> None: ...
+    def check(self, state: Key, /) -> None:
+        """Raise `InvariantViolation` if the state violates an invariant."""
+        ...
 
-    def why_not_quiescent(self, state: Key, /) -> str: ...
+    def why_not_quiescent(self, state: Key, /) -> str:
+        """Return the reason why the state is not quiescent, or "" if it is."""
+        ...
 
-    def shown(self, state: Key, /) -> Shown: ...
+    def shown(self, state: Key, /) -> Shown:
+        """Return the state in the form that counterexamples show."""
+        ...
 
     def told(self, label: Label, /) -> str:
-        """What happened, in words."""
+        """Format a step's label as text."""
         ...
 
 
 class Outcome(IntEnum):
-    """The verdict, as an exit code."""
+    """The model checker's verdict. Each value is the exit code of `pinfold check`."""
 
     FINE = 0
     INCOMPLETE = 3
@@ -76,9 +86,10 @@ class Outcome(IntEnum):
 
 @define
 class Found:
-    """The result of an exploration.
+    """The result of a search. `what` describes the violation or livelock, if there is one.
 
-    `path`: the shortest way to what is wrong; `loop`: the steps that then repeat for ever.
+    `path` is the shortest counterexample. In a livelock, `loop` holds the steps that then repeat
+    forever.
     """
 
     outcome: Outcome = Outcome.FINE
@@ -92,7 +103,7 @@ class Found:
     complete: bool = False
     limit: str = ""
     path: list[tuple[Shown, Label]] = field(factory=list)
-    """`(state, label of the step that leaves it)`."""
+    """`(state, label of the step from that state)` for each step of the counterexample."""
     end: Shown = ()
     loop: list[Label] = field(factory=list)
     at: int = 0
@@ -100,8 +111,9 @@ class Found:
 
 @define
 class _Graph:
-    """What is kept: the states in the order in which they were found, how each was first reached,
-    and the steps that are no faults: those from `n` lead to `targets[starts[n]:starts[n + 1]]`.
+    """The explored states in order of discovery, with each state's parent and fault-free steps.
+
+    The steps from state `n` lead to `targets[starts[n]:starts[n + 1]]`.
     """
 
     numbers: dict[Key, int] = field(factory=dict)
@@ -113,7 +125,7 @@ class _Graph:
         return next(islice(self.numbers, number, None))
 
     def way(self, at: int) -> list[Key]:
-        """The shortest way to a state, that state included."""
+        """Return the states on the shortest path to the state numbered `index`, inclusive."""
         way = [at]
         while way[-1]:
             way.append(self.parents[way[-1]])
@@ -130,10 +142,10 @@ def explore(
     seconds_max: float = 0.0,
     progress: Callable[[int, int, int], None] | None = None,
 ) -> Found:
-    """Explore until everything was seen, something is wrong, or a limit is reached.
+    """Search a world until every state is visited, a violation is found or a limit is reached.
 
-    `progress` is called now and then, with the numbers of states found and of states still to go on
-    from, and the depth.
+    `progress` is called periodically with the number of states found, the number not yet expanded,
+    and the depth. If `seconds_max` is 0, there is no time limit.
     """
     was_on = gc.isenabled()
     gc.disable()
@@ -161,7 +173,7 @@ def _explore(
             world, graph, found, states_max, begun + seconds_max if seconds_max else 0.0, progress
         )
     except InvariantViolation as error:
-        # The explorer's verdict: this is the one place whose job it is.
+        # This is the only place that turns a violation into the model checker's verdict.
         _wrong(world, graph, found, Outcome.SAFETY, str(error), error.invariant)
     except (
         ArithmeticError,
@@ -267,7 +279,7 @@ def _wrong(
 
 
 def _trace(world: Explorable, graph: _Graph, found: Found, at: int) -> None:
-    """The shortest way to a state, with the labels found again."""
+    """Store the shortest path to a state in `result`, recomputing the labels of its steps."""
     states = graph.way(at)
     found.path = [
         (world.shown(one), _step(world, one, other)[0]) for one, other in pairwise(states)
@@ -276,17 +288,15 @@ def _trace(world: Explorable, graph: _Graph, found: Found, at: int) -> None:
 
 
 def _step(world: Explorable, one: Key, other: Key) -> tuple[Label, bool]:
-    """`(label, is it a fault)` of the first step between two states."""
+    """Return `(label, whether it is a fault)` of the first step from `source` to `target`."""
     return next((label, fault) for after, fault, label in world.successors(one) if after == other)
 
 
-# ---- worlds without an end
-
-
 def _growing(world: Explorable, graph: _Graph, found: Found) -> None:
-    """Look for a livelock after a limit was reached: on the way to the last state the same steps
-    come again and again, without a fault, and differ in numbers only. Such states are all
-    different, so the search would never end.
+    """Look for a livelock after the search has reached a limit.
+
+    In a livelock, the path to the last state repeats fault-free steps that differ only in their
+    numbers. The states are all distinct, so the search would never end.
     """
     states = graph.way(len(graph.numbers) - 1)
     steps = [_step(world, one, other) for one, other in pairwise(states)]
@@ -299,13 +309,8 @@ def _growing(world: Explorable, graph: _Graph, found: Found) -> None:
             return
 
 
-# ---- LIVE-1
-
-
 def _rest(world: Explorable, graph: _Graph, found: Found) -> None:
-    """Which states can come to rest: those at rest, and those from which a step leads to such a
-    one. What is left never can.
-    """
+    """LIVE-1: record a violation in `result` if some state cannot reach a quiescent state."""
     reaches = bytearray(len(graph.numbers))
     why_not = world.why_not_quiescent
     for number, state in enumerate(graph.numbers):
@@ -323,8 +328,10 @@ def _rest(world: Explorable, graph: _Graph, found: Found) -> None:
 
 
 def _sweep(graph: _Graph, reaches: bytearray) -> None:
-    """Go over the states that are left, the last found first, until a round reaches no more of
-    them. Most steps lead to states that were found later, so few rounds are enough.
+    """Mark each state that can reach a marked state, iterating to a fixed point.
+
+    Each round visits the latest states first. Most steps lead to states that were found later, so
+    few rounds are needed.
     """
     starts, targets = graph.starts, graph.targets
     left = array("I", [number for number in range(len(reaches) - 1, -1, -1) if not reaches[number]])
@@ -343,7 +350,7 @@ def _sweep(graph: _Graph, reaches: bytearray) -> None:
 
 
 def _lasso(world: Explorable, graph: _Graph, found: Found, at: int) -> None:
-    """Go on without faults from a state that can't come to rest, until a state comes again."""
+    """Follow fault-free steps from a state that cannot become quiescent, and store the cycle."""
     way: list[Label] = []
     seen: dict[int, int] = {}
     while at not in seen:

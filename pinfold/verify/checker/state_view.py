@@ -1,14 +1,13 @@
-"""One state of a small world as plain JSON: who has what, what may happen next, what would be
-refused and why.
+"""One state of a world as JSON: each participant's data, the enabled steps and the refusals.
 
     world = World(load_world("move"))
     state = world.initial()
-    look(world, state)["next"]       # [{"text": "a wants: pin g", "fault": False, ...}, ...]
-    state = go(world, state, 0)      # the first of them happens
+    look(world, state)["next"]   # [{"text": "a requests: pin g", "fault": False, ...}, ...]
+    state = go(world, state, 0)  # take the first of those steps
 
-A step is named by its place in `next`, so whoever shows a state has nothing to parse: the
-playground of the course (`docs/learn/play/`) is made of this. Counterexamples in the Informal Trace
-Format show a state as `seen` does.
+A step is identified by its index in `next`, so a user interface needs no parser. The course's
+playground (`docs/learn/play/`) is built on this module. Counterexamples in the Informal Trace
+Format show states as `describe_state` does.
 """
 
 from __future__ import annotations
@@ -34,15 +33,16 @@ from pinfold.verify.checker.step_cache import Label, Words
 from pinfold.verify.checker.world import DIR, NODES, OLD, STORE, Packed, State, World
 
 STATES_MAX: Final = 20_000
-"""How many states `disaster` looks at."""
+"""The default limit on the states that one search for a violation visits."""
 
 
 def look(world: World, state: State) -> dict[str, Any]:
-    """A state; `next`: what may happen, in the order that `go` counts; `refused`: what the
-    directory would refuse now.
+    """Return a state as JSON, with its enabled steps and the commands that would be refused.
 
-    `broken` is what is wrong here, or None: nothing can happen any more, or one of the next steps
-    breaks an invariant. Such a step ends the story, so `next` has nothing then.
+    - `next`: the enabled steps, in the order of the indexes that `go` takes.
+    - `refused`: the commands that the directory would refuse now.
+    - `broken`: None, or the violation here: a deadlock, or an enabled step that violates an
+      invariant. Such a step ends the trace, so `next` is then empty.
     """
     found = disaster(world, state, states_max=1)
     broken = found if found["outcome"] in ("SAFETY", "DEADLOCK") else None
@@ -58,9 +58,9 @@ def look(world: World, state: State) -> dict[str, Any]:
 
 
 def go(world: World, state: State, at: int) -> State:
-    """The state after the step at this place of `next`.
+    """Take the step with index `at` in `next`, and return the resulting state.
 
-    Raises `InvariantViolation` if that step breaks one.
+    Raises `InvariantViolation` if that step violates an invariant.
     """
     after, _, label = world.successors(state)[at]
     world.trying = label
@@ -69,7 +69,7 @@ def go(world: World, state: State, at: int) -> State:
 
 
 class _From(Packed):
-    """A world that begins in a state of its own."""
+    """A world whose search starts from a given state."""
 
     def __init__(self, world: World, state: State) -> None:
         super().__init__(world)
@@ -80,10 +80,10 @@ class _From(Packed):
 
 
 def disaster(world: World, state: State, *, states_max: int = STATES_MAX) -> dict[str, Any]:
-    """The shortest way from here to something wrong.
+    """Search for the shortest trace from `state` to a violation, and return the result as JSON.
 
-    `steps`: the places in `next` to go by; `last`: the step that then breaks an invariant, "" where
-    it is the state that is wrong.
+    `steps` holds the index in `next` of each step. `last` describes the step that then violates an
+    invariant, or is "" if the final state itself is the violation.
     """
     found = explore(_From(world, state), states_max=states_max)
     wrong = found.outcome not in (Outcome.FINE, Outcome.INCOMPLETE)
@@ -107,13 +107,11 @@ def _places(world: World, found: Found) -> list[int]:
     ]
 
 
-# ---- what may happen next
-
-
 def _step(world: World, state: State, label: Label, fault: bool) -> dict[str, Any]:
-    """`message`: the place in `network` of the message that it is about, or -1.
+    """Return an enabled step as JSON.
 
-    `answers`: what clients hear by it.
+    `message` is the index in `network` of the step's message, or -1. `answers` lists the responses
+    that clients receive in the step.
     """
     cast, (words, (sent, heard)) = world.cast, label
     under_way = state[world.fixed :]
@@ -154,7 +152,7 @@ _LOST: Final = "and the answer is lost:"
 
 
 def headline(cast: Cast, words: Words) -> str:
-    """A step in few words, without the numbers that machines need."""
+    """Summarize a step in a few words, without IDs and sequence numbers."""
     if _LOST in words:
         return f"{headline(cast, words[: words.index(_LOST)])}; its answer is lost"
     match words:
@@ -181,7 +179,7 @@ def headline(cast: Cast, words: Words) -> str:
 
 
 def step_in_words(cast: Cast, label: Label) -> str:
-    """A step, and what clients are told by it."""
+    """Summarize a step and the responses that it sends to clients."""
     words, (_, heard) = label
     told = [
         f"{short(one.target)} is sent: {_kind(one.body)}"
@@ -207,7 +205,7 @@ def _message_of(words: Words) -> int:
 
 
 def _about(cast: Cast, words: Words, sent: Sequence[int]) -> str:
-    """What a step is for: the first sentence that its message or byte work says of itself."""
+    """Return the first docstring sentence of a step's message or storage operation, or ""."""
     if words[0] == "work":
         return _first_sentence(getattr(effects, str(words[2])))
     number = _message_of(words)
@@ -217,7 +215,7 @@ def _about(cast: Cast, words: Words, sent: Sequence[int]) -> str:
 
 
 def meaning(body: Any) -> str:
-    """What a message says, in a sentence."""
+    """Return the first docstring sentence of a message's payload, or of each fact in a report."""
     if isinstance(body, Report):
         return " ".join(_first_sentence(type(fact)) for fact in body.facts)
     return _first_sentence(type(_inner(body)))
@@ -229,11 +227,8 @@ def _first_sentence(kind: type) -> str:
     )
 
 
-# ---- what would be refused
-
-
 def _refused(world: World, state: State) -> Iterator[dict[str, str]]:
-    """What the directory itself says when it is asked `Explain`."""
+    """Yield the refusals that the directory returns for dry runs (`Explain`) of common commands."""
     machine = world.parties.directories.items[state[DIR]].machine
     if machine is None:
         return
@@ -261,11 +256,8 @@ def _bodies(cast: Cast, spec: c.Spec) -> Iterator[c.Body]:
     yield c.Evict(group)
 
 
-# ---- a state
-
-
 def seen(world: World, state: State) -> dict[str, Any]:
-    """Who has what. What a directory that is down shows is what it would load."""
+    """Return each participant's state as JSON. A crashed directory shows its durable state."""
     parties, cast = world.parties, world.cast
     site = parties.directories.items[state[DIR]]
     record = site.asleep if site.machine is None else site.machine.state

@@ -1,6 +1,4 @@
-"""What each party of a world does, computed once for each of its own states: the pools, and the
-steps between their numbers.
-"""
+"""Memoized steps of a world's participants, each computed once per state of that participant."""
 
 from __future__ import annotations
 
@@ -30,22 +28,22 @@ from pinfold.verify.checker.storage_model import Cells
 from pinfold.verify.checker.world_file import FAULTS, WorldFile
 
 Words = tuple[Any, ...]
-"""What happened, in words; message numbers among them."""
+"""A step's description: a verb and its arguments, among which may be message IDs."""
 
 Label = tuple[Words, Out]
-"""What happened, and what it let out."""
+"""`(description of a step, its outputs)`."""
 
 DirectoryStep = tuple[int, Label, bool]
-"""`(directory, label, was anything persisted)`."""
+"""`(ID of the new directory state, label, whether the step persisted anything)`."""
 
 NodeStep = tuple[int, int, Label]
-"""`(node, stores, label)`."""
+"""`(ID of the new node state, ID of the shared stores' new contents, label)`."""
 
 
 class Parties:
-    """See the module.
+    """The interned states of a world's participants, and the cached steps between their IDs.
 
-    `trying` is the label of the step that is being computed: if it raises, that was the step.
+    `trying` is the label of the step being computed, which identifies the step if it raises.
     """
 
     def __init__(self, file: WorldFile) -> None:
@@ -74,8 +72,6 @@ class Parties:
         self._hears: dict[tuple[int, int], tuple[int, tuple[int, ...]]] = {}
         self._spent: dict[tuple[int, str], int] = {}
 
-    # ---- pools
-
     def put_directory(self, site: DirectorySite) -> int:
         return self.directories.put(digest_of(site.key), site)
 
@@ -92,7 +88,7 @@ class Parties:
         return self.budgets.put(digest_of(budget), budget)
 
     def spend(self, budget: int, fault: str) -> int:
-        """The budget with one fault less, -1 when there is none left."""
+        """Return the ID of the budget after one use of `fault`, or -1 if none is left."""
         key = (budget, fault)
         known = self._spent.get(key)
         if known is None:
@@ -102,8 +98,6 @@ class Parties:
                 self.put_budget((*left[:at], left[at] - 1, *left[at + 1 :])) if left[at] else -1
             )
         return known
-
-    # ---- the directory
 
     def _directory_step(self, words: Words, take: Any) -> DirectoryStep:
         self.trying = (words, ((), ()))
@@ -127,7 +121,7 @@ class Parties:
         return known
 
     def directory_moves(self, site: int) -> list[directory_model.Move]:
-        """What can happen to a directory by itself; `done_directory` takes the step."""
+        """Return a directory's internal actions. `run_directory_action` executes one."""
         known = self._directory_moves.get(site)
         if known is None:
             known = self._directory_moves[site] = list(
@@ -152,7 +146,7 @@ class Parties:
         return known
 
     def directory_deposed(self, site: int) -> tuple[int, int, Label]:
-        """`(the old one, the new one, label)`."""
+        """Replace a directory with a new term. Return `(deposed ID, successor ID, label)`."""
         known = self._deposals.get(site)
         if known is None:
             there = self.directories.items[site]
@@ -175,8 +169,6 @@ class Parties:
             known = self._crashes[key] = self.put_directory(after)
         return known
 
-    # ---- nodes
-
     def node_takes(self, site: int, message: int) -> tuple[int, Label]:
         key = (site, message)
         known = self._node_takes.get(key)
@@ -193,7 +185,7 @@ class Parties:
         return known
 
     def node_moves(self, site: int, store: int) -> list[node_model.Move]:
-        """What can happen to a node by itself; `done_node` takes the step."""
+        """Return a node's internal actions. `run_node_action` executes one."""
         key = (site, store)
         known = self._node_moves.get(key)
         if known is None:
@@ -210,8 +202,6 @@ class Parties:
         done: NodeStep = move.done
         return done
 
-    # ---- clients
-
     def first_actor(self, at: int, session: SessionId) -> int:
         site = ActorSite(at, session)
         if self.scripts[at][0][0].is_call:
@@ -219,7 +209,7 @@ class Parties:
         return self.put_actor(site)
 
     def actor_moves(self, site: int) -> list[tuple[Label, str, int]]:
-        """`(label, when, client)` of each thing that a client may do."""
+        """Return `(label, trigger, ID of the new client state)` for each action of a client."""
         known = self._actor_moves.get(site)
         if known is None:
             known = self._actor_moves[site] = []
@@ -232,7 +222,7 @@ class Parties:
         return known
 
     def hears(self, site: int, message: int) -> tuple[int, tuple[int, ...]]:
-        """`(client, messages that it sends at once)`."""
+        """Deliver a response, and return the client's new ID and the messages that it sends."""
         key = (site, message)
         known = self._hears.get(key)
         if known is None:

@@ -1,10 +1,9 @@
-"""What really lies in tiers and stores: a cell per block, beside and independent of what any
-machine believes.
+"""The actual contents of tiers and shared stores, independent of any state machine's view.
 
-A cell holds the checksum of the block that is in it. Byte work writes as late as possible: when it
-completes. It destroys as early as possible: when it is asked for, a release clears its cells, and a
-store soils those that it will write. So the explorer sees a machine that frees bytes, or reuses a
-slot, while somebody still touches them.
+Each block occupies one cell, which holds its checksum. Storage I/O writes as late as possible: on
+completion. It destroys as early as possible: when an operation is issued, a release clears its
+cells, and a write marks its cells dirty. This exposes a state machine that frees data, or reuses a
+slot, while it is still being accessed.
 """
 
 from __future__ import annotations
@@ -16,20 +15,21 @@ from pinfold.core.effects import Instance
 from pinfold.core.ids import CopyId, manifest_hash
 
 Cell = tuple[str, int, int, int]
-"""`(tier, slot, -1, -1)` in a slab, `(tier or store, revision, ordinal, block)` where files are
-named by copy id.
+"""A block's location: `(tier, slot, -1, -1)` in a slab.
+
+In a file or object, which is named by its copy ID: `(tier or store, revision, ordinal, block)`.
 """
 
 Cells = dict[Cell, int]
 
 SOILED: Final = -1
-"""Somebody writes here."""
+"""The value of a cell with a write in flight."""
 ROTTEN: Final = -2
-"""Wrong bytes, by a fault of the world's."""
+"""The value of a cell that an injected fault has corrupted."""
 
 
 def cells_of(instance: Instance, blocks: int) -> list[Cell]:
-    """The cells of an instance, one per block."""
+    """Return the cells of an instance, one per block."""
     if instance.slots:
         return [
             (instance.tier.name, first + i, -1, -1)
@@ -43,7 +43,7 @@ def cells_of(instance: Instance, blocks: int) -> list[Cell]:
 
 
 def cells_of_file(cells: Cells, place: str, copy: CopyId) -> list[Cell]:
-    """The cells that a file or object has."""
+    """Return the existing cells of a copy's file or object."""
     return [
         cell
         for cell in cells
@@ -52,7 +52,7 @@ def cells_of_file(cells: Cells, place: str, copy: CopyId) -> list[Cell]:
 
 
 def put(cells: Cells, where: list[Cell], value: int) -> Cells:
-    """Cells with one value in all of `where`."""
+    """Return a copy of `cells` with each of `locations` set to `value`."""
     after = dict(cells)
     for cell in where:
         after[cell] = value
@@ -67,7 +67,7 @@ def without(cells: Cells, where: list[Cell]) -> Cells:
 
 
 def found(cells: Cells, where: list[Cell]) -> tuple[int, ...] | None:
-    """The checksums of what is there; None where a block is not there at all."""
+    """Return the checksums at `locations`, or None if one is missing or the list is empty."""
     values = [cells.get(cell) for cell in where]
     return (
         None

@@ -1,9 +1,9 @@
-"""What can happen next in a world, found from its parts.
+"""Successor generation: the enabled steps of a world state, combined from its parts.
 
-What a client, node or directory may do, and what a message does where it arrives, depends on few
-parts of a state. So it is worked out once for each combination of those, as changes: what is added
-to the state's number, and what goes under way. The successors of a state are then found by
-additions.
+Each action of a client, node or directory, and each message delivery, depends on only a few parts
+of a state. So it is computed once per combination of those parts, and cached as a change: an amount
+to add to the packed state, and the messages to put in flight. Computing a state's successors then
+takes only additions.
 """
 
 from __future__ import annotations
@@ -28,11 +28,12 @@ State = tuple[int, ...]
 DIR, OLD, STORE, NODES = 0, 1, 2, 3
 
 Successor = tuple[int, bool, Label]
-"""`(packed state, was it a fault, label)`."""
+"""`(packed state, whether the step is a fault, label)`."""
 
 Change = tuple[int, int, bool, Label, "Answers | None"]
-"""`(what is added, number of what goes under way, is it a fault, label, what clients hear by
-it)`. Where clients hear, the rest stands in `Answers.changes_at`.
+"""`(delta of the packed state, ID of the sent set, whether it is a fault, label, responses)`.
+
+If the step responds to clients, `ResponseDelivery.changes_for` completes the change.
 """
 
 NEEDS = ("", "repair", "scan")
@@ -41,9 +42,9 @@ LAST_WORDS = "it dies after the commit, before it speaks"
 
 
 class Possible:
-    """All that can happen in one world.
+    """The generator of one world's enabled steps.
 
-    When it raises `InvariantViolation`, `parties.trying` labels the step that did.
+    If it raises `InvariantViolation`, `step_cache.trying` is the label of the violating step.
     """
 
     def __init__(self, file: WorldFile, parties: Parties) -> None:
@@ -83,9 +84,7 @@ class Possible:
         self._of_directory: dict[int, list[Change]] = {}
         self._of_messages: dict[int, list[Change]] = {}
         self.happened: set[tuple[str, bool]] = set()
-        """`(what, was it a fault)` of all changes that were worked out, for some state that was
-        reached.
-        """
+        """`(kind of step, whether it was a fault)` of each change in a reachable state."""
         self.deposed_spoke = False
         self._alive: dict[int, int] = {}
         self._down: dict[int, int] = {}
@@ -96,16 +95,14 @@ class Possible:
         self.under_way = UnderWay(self.top, lambda number: masks[self._meets(number)])
 
     def _meets(self, number: int) -> int:
-        """0: a message to the directory; else its node, from 1."""
+        """Return 0 for a message to the directory, else 1 plus the receiving node's index."""
         message = self.cast.messages.items[number]
         return 0 if message.kind == TO_DIRECTORY else 1 + message.at
 
-    # ---- successors
-
     def successors(self, state: int) -> list[Successor]:
-        """All that can happen next, in a stated order.
+        """Return the enabled steps of a packed state, in a deterministic order.
 
-        The caller checks the states that are new to it.
+        The caller must check the invariants of the states that it has not seen before.
         """
         found: list[Successor] = []
         add, grown, top = found.append, self.under_way.grown, self.top
@@ -121,7 +118,7 @@ class Possible:
         return found
 
     def _changes(self, head: int, net: int) -> list[tuple[list[Change], int]]:
-        """Lists of changes, each with the messages that are under way beside it."""
+        """Return lists of enabled changes, each with the ID of the messages that stay in flight."""
         top = self.top
         alive = self._alive.get(head & self.clients_mask, -1)
         if alive < 0:
@@ -177,10 +174,8 @@ class Possible:
             all_changes.append((changes, net))
         return all_changes
 
-    # ---- what changes depend on
-
     def _alive_of(self, head: int) -> int:
-        """Which clients live, a bit each."""
+        """Compute and cache the bit mask of the clients that are alive."""
         actors = self.parties.actors.items
         sites = self.fields.unpack(head)[self.clients : self.budget]
         found = sum([actors[number].alive << at for at, number in enumerate(sites)])
@@ -188,7 +183,7 @@ class Possible:
         return found
 
     def _down_of(self, head: int) -> int:
-        """Which nodes are down, a bit each."""
+        """Compute and cache the bit mask of the nodes that are down."""
         nodes = self.parties.nodes.items
         sites = self.fields.unpack(head)[NODES : self.clients]
         found = sum([(nodes[number].machine is None) << at for at, number in enumerate(sites)])
@@ -196,7 +191,7 @@ class Possible:
         return found
 
     def _idle_of(self, head: int) -> int:
-        """No storage I/O or commit is in flight, and no response waits in a real client's inbox."""
+        """Compute and cache whether all I/O, commits and real clients' inboxes are drained."""
         parts = self.fields.unpack(head)
         nodes = self.parties.nodes.items
         held = self.parties.directories.items[parts[DIR]].held
@@ -209,7 +204,7 @@ class Possible:
         return found
 
     def _needs_repair(self, head: int, place: int) -> bool:
-        """Whether a heartbeat or inventory of a node could repair something."""
+        """Return whether this node's heartbeat or inventory could repair something."""
         key = head & (self.fields.masks[DIR] | self.fields.masks[place])
         known = self._repairs.get(key)
         if known is None:
@@ -222,7 +217,7 @@ class Possible:
         return known
 
     def _stores_need(self, head: int) -> int:
-        """What repair the remote stores need, by its place in `NEEDS`."""
+        """Return the repair that the shared stores need, as an index into `STORE_REPAIRS`."""
         key = head & self.rest_mask
         known = self._store_needs.get(key)
         if known is None:
@@ -238,10 +233,8 @@ class Possible:
             known = self._store_needs[key] = NEEDS.index(found)
         return known
 
-    # ---- one kind of change after the other
-
     def _price(self, budget: int, when: str, quiet: bool, broken: bool) -> tuple[int, bool]:
-        """`(budget after it, is it a fault)`; budget -1: it can't happen now."""
+        """Return `(budget after an action, whether it is a fault)`. Budget -1: it cannot run."""
         if when == FREE or (when == QUIET and quiet) or (when == BEAT and broken):
             return budget, False
         return self.parties.spend(
@@ -257,8 +250,9 @@ class Possible:
         fault: bool,
         again: tuple[int, ...] = (),
     ) -> None:
-        """A change: what was let out goes under way (with `again`, which stays there) or is
-        heard.
+        """Append the change from `parts` to `after`, with the step's messages and responses.
+
+        `duplicates` are delivered messages that also stay in flight.
         """
         sent, heard = label[1]
         self.happened.add((self._kind(label[0]), fault))
@@ -271,7 +265,7 @@ class Possible:
         found.append((added, self.under_way.number((*sent, *again)), fault, label, answers))
 
     def _kind(self, words: tuple[Any, ...]) -> str:
-        """What happened, without who and which."""
+        """Return the kind of a step, without the participant and the IDs, for topic coverage."""
         head = str(words[0])
         if words[-1] == f"and {LAST_WORDS}":
             return LAST_WORDS
@@ -294,7 +288,7 @@ class Possible:
         return found
 
     def _message_changes(self, head: State, number: int) -> list[Change]:
-        """A message arrives, once or twice, or is lost. The others are under way beside it."""
+        """Return the changes for one message in flight: it is delivered, duplicated or dropped."""
         found: list[Change] = []
         twice = self.parties.spend(head[self.budget], "duplicate")
         if self.cast.messages.items[number].kind == TO_DIRECTORY:
@@ -305,7 +299,7 @@ class Possible:
         return found
 
     def _spent(self, found: list[Change], head: State, fault: str, words: tuple[Any, ...]) -> None:
-        """A fault that changes nothing but the budget."""
+        """Append a fault that changes only the budget, unless the budget is exhausted."""
         budget = self.parties.spend(head[self.budget], fault)
         if budget >= 0:
             self._put(found, head, [*head[: self.budget], budget], (words, SILENCE), True)
@@ -352,12 +346,10 @@ class Possible:
             self.deposed_spoke |= label[1] != SILENCE
             self._put(found, head, [head[DIR], site, *head[STORE:]], label, False)
 
-    # ---- the directory
-
     def _directory_after(
         self, found: list[Change], head: State, step: DirectoryStep, budget: int, fault: bool
     ) -> None:
-        """The directory has stepped; or it has stepped, committed, and died before it spoke."""
+        """Append a directory step, and a variant that crashes between commit and send."""
         site, label, persisted = step
         self._put(found, head, [site, *head[OLD : self.budget], budget], label, fault)
         crash = (
@@ -401,9 +393,9 @@ class Possible:
         return found
 
     def _when(self, head: State, move: directory_model.Move) -> str:
-        """When a move may happen.
+        """Return the trigger of a directory action in this state.
 
-        The end of a dead client's session, or of a dead node's lease, needs no fault.
+        The expiry of a dead client's session, or of a dead node's lease, does not count as a fault.
         """
         if move.about == "node" and self._is_dead(head, move.who):
             return QUIET
@@ -414,9 +406,7 @@ class Possible:
         return move.when
 
     def _is_dead(self, head: State, at: int) -> bool:
-        """Whether the boot that the directory has on record runs no more, also where another one
-        has followed it.
-        """
+        """Return whether the recorded node process has exited, even if the node restarted."""
         node = self.parties.nodes.items[head[NODES + at]].machine
         directory = self.parties.directories.items[head[DIR]].machine
         return node is None or (
@@ -439,7 +429,7 @@ class Possible:
             self._put(found, head, [new, old, *head[STORE : self.budget], depose], label, True)
 
     def _deposed_changes(self, found: list[Change], head: State) -> None:
-        """A deposed directory ticks, and ends some day."""
+        """Append the steps of a deposed directory: a tick, and its eventual exit."""
         for move in self.parties.directory_moves(head[OLD]):
             if move.label[0] == "tick":
                 site, (_, out), _ = self.parties.done_directory(move)
@@ -454,8 +444,6 @@ class Possible:
                     )
         ended = [head[DIR], self.parties.nobody, *head[STORE:]]
         self._put(found, head, ended, (("the deposed directory ends",), SILENCE), False)
-
-    # ---- nodes
 
     def _node_changes(self, head: State, place: int, quiet: bool, broken: bool) -> list[Change]:
         found: list[Change] = []
@@ -479,9 +467,9 @@ LOST_ANSWER = "the answer is lost"
 
 
 class Answers:
-    """A change that gives answers to clients, so that its outcome depends on their states.
+    """A change that sends responses to clients, so that its result depends on their states.
 
-    An answer may also be lost.
+    A response can also be lost.
     """
 
     def __init__(

@@ -1,13 +1,14 @@
-"""A world: how it begins, what can happen next, and what must hold in each of its states.
+"""A world: its initial state, its enabled steps, and the invariants of each state.
 
-A state is a tuple of numbers: the directory, a deposed one, what lies in remote stores, each node,
-each client, what is left of the fault budgets, then the messages under way, sorted. Each number
-names a value in a pool; what a party does is computed once for each of its own states (see
-`pool.py`, `parties.py`). The explorer sees the same states as whole numbers (`Packed`).
+A state is a tuple of IDs: the directory, a deposed directory, the contents of the shared stores,
+each node, each client, the remaining fault budgets, and then the sorted messages in flight. Each ID
+refers to a value in a pool, and a participant's steps are computed once per state of that
+participant (see `pool.py` and `step_cache.py`). The search sees each state as one integer
+(`PackedWorld`).
 
-Clients hear at once what is sent to them, unless it is dropped. That hides nothing: a client that
-waits does nothing else, no machine can see whether it has heard, and when it sends its next message
-is an action of its own.
+A client receives a response immediately, unless the response is dropped. This hides no behavior: a
+waiting client does nothing else, no state machine can observe whether the response has arrived, and
+the client's next send is a separate step.
 """
 
 from __future__ import annotations
@@ -47,14 +48,14 @@ from pinfold.verify.checker.successors import Successor as PackedSuccessor
 from pinfold.verify.checker.world_file import WorldFile, WorldFileError
 
 Successor = tuple[State, bool, Label]
-"""`(state, was it a fault, label)`."""
+"""`(state, whether the step is a fault, label)`."""
 
 
 class World:
-    """One world.
+    """A bounded configuration of the cluster, whose states are tuples of IDs.
 
-    When `initial`, `successors` or `check` raises `InvariantViolation`, `trying` labels the step
-    that did.
+    If `initial`, `successors` or `check` raises `InvariantViolation`, `trying` is the label of the
+    violating step.
     """
 
     def __init__(self, file: WorldFile) -> None:
@@ -85,7 +86,7 @@ class World:
         return (*possible.fields.unpack(packed), *possible.under_way.items[packed >> possible.top])
 
     def initial(self) -> State:
-        """Everybody registered, each client with its session, the setup played."""
+        """Return the state after the setup, with nodes registered and sessions open."""
         parties = self.parties
         begin = opened(self.cast)
         parties.sessions = begin.sessions
@@ -102,9 +103,9 @@ class World:
         return state
 
     def successors(self, state: State) -> list[Successor]:
-        """All that can happen next, in a stated order.
+        """Return the enabled steps of a state, in a deterministic order.
 
-        The caller checks the states that are new to it.
+        The caller must check the invariants of the states that it has not seen before.
         """
         return [
             (self.unpack(after), fault, label)
@@ -112,20 +113,20 @@ class World:
         ]
 
     def check(self, state: State) -> None:
-        """What must hold between the parties; what must hold of each alone was checked when it
-        stepped.
-        """
+        """Check the invariants across participants. Each one's own were checked when it stepped."""
         self.packed.check(self.pack(state))
 
     def why_not_quiescent(self, state: State) -> str:
-        """LIVE-1: nothing under way, nobody waits, nothing is held for the dead, directory and
-        nodes agree.
+        """Return the reason why the state is not quiescent (LIVE-1), or "" if it is.
+
+        In a quiescent state, nothing is in flight, no client is waiting, no dead client has holds,
+        and the directory and the nodes agree.
         """
         return self.packed.why_not_quiescent(self.pack(state))
 
 
 class Packed:
-    """The same world for the explorer: states are whole numbers."""
+    """The view of a world that `explore` searches, with each state packed into an integer."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -165,12 +166,12 @@ class Packed:
         return self.world.pack(self.world.initial())
 
     def shown(self, state: int) -> State:
+        """Unpack a state into the tuple of IDs that counterexamples show."""
         return self.world.unpack(state)
 
     def told(self, label: Label) -> str:
+        """Format a step's label as text."""
         return what_happened(self.cast, label[0])
-
-    # ---- what must hold
 
     def check(self, state: int) -> None:
         for mask, fine, look in self._checks:
@@ -221,8 +222,6 @@ class Packed:
 
         return look
 
-    # ---- rest
-
     def why_not_quiescent(self, state: int) -> str:
         if state >> self.possible.top:
             return "messages are in flight"
@@ -270,7 +269,7 @@ class Beginning:
 
 
 class _Play:
-    """The world in its first moments, one thing after another."""
+    """A sequential, fault-free run that brings a world to its initial state."""
 
     def __init__(self, cast: Cast) -> None:
         self.cast = cast
@@ -290,7 +289,7 @@ class _Play:
             self.say(ready)
 
     def let_out(self, step: directory_model.Step) -> list[Ready]:
-        """What a step lets out, after its commit."""
+        """Adopt a directory step, commit any held writes, and return the released outputs."""
         self.directory = step.site
         readies = list(step.readies)
         if step.site.held:
@@ -305,7 +304,7 @@ class _Play:
         self.say(step.ready)
 
     def run(self) -> None:
-        """Until nothing is under way."""
+        """Deliver messages and complete storage I/O until nothing is in flight."""
         while True:
             self.steps += 1
             if self.steps > STEPS_MAX:
@@ -338,7 +337,7 @@ class _Play:
 
 
 def opened(cast: Cast) -> Beginning:
-    """The beginning of a world."""
+    """Start the cluster, run the setup script and open each client's session."""
     play = _Play(cast)
     for at in range(len(cast.nodes)):
         play.node_step(node_model.start(cast, play.nodes[at], play.store))
@@ -363,7 +362,7 @@ def _open(cast: Cast, play: _Play, name: str) -> SessionId:
 
 
 def _play_setup(cast: Cast, play: _Play) -> None:
-    """The setup's client comes first, does its work and closes; then it is forgotten."""
+    """Run the setup script with a temporary client, which is then closed and removed."""
     script = parse_script(
         cast.file.name, (*cast.file.setup, "close"), cast.groups, [*cast.nodes, *cast.stores]
     )
@@ -389,7 +388,10 @@ def _play_setup(cast: Cast, play: _Play) -> None:
 
 
 def _grace(cast: Cast, play: _Play) -> directory_model.Step | None:
-    """Copies that retire are let go at once, so that a world does not begin with them."""
+    """End one retiring copy's grace period, and return the step, or None if there is no such copy.
+
+    This keeps retiring copies out of a world's initial state.
+    """
     for move in directory_model.moves(cast, play.directory):
         if move.label[:2] == ("due", "grace over"):
             step = move.take()

@@ -1,31 +1,36 @@
-"""Worlds as data: one file `specs/worlds/NAME.toml` each.
+"""The file format of worlds. Each world is one file, `specs/worlds/NAME.toml`.
 
-    about = "What it is for, in a sentence."
-    kills = ["mutant", ...]              # mutants that this world must find
-    setup = ["create g at n1", ...]      # played in order, without faults, before anything is
-                                         explored
+    about = "The purpose of the world, in one sentence."
+    kills = ["mutant", ...]           # mutants that this world must detect
+    setup = ["create g at n1", ...]   # run in order, without faults, before the search
 
-    [nodes.n1]                           # slots per tier; an SSD outlives its node's process
+    [nodes.n1]                        # slots per tier; an SSD survives a crash of its node
     dram = 1
-    [stores]                             # remote stores and their slots
+    [stores]                          # shared stores and their slots
     s1 = 2
     [groups.g]
     blocks = 1
-    [clients]                            # each a session and a script; see `actor.py` for the words
+    [clients]                         # one session and script each; see `scripted_client.py`
     a = ["create g at n1", "write g", "unpin g", "die"]
-    [faults]                             # budgets; what is not named does not happen
+    [faults]                          # budgets; a fault that is not listed never occurs
     drop = 1
 
-The explorer stops at `states_max` states, even if it has not seen all. A file names it only if its
-world needs more than others.
+The search stops at `states_max` states, even if it is incomplete. A file sets this only if its
+world needs more than the default.
 
-The faults: `drop` and `duplicate` a message; `crash_node`, `crash_directory` (at any point, also
-between a commit and what it lets out, and with a commit of which nobody knows), `crash_client`;
-`expire` the session of a living client; `lapse` the lease of a living node; `early`: a deadline or
-retry comes while something is still under way; `beat`: a heartbeat or inventory at a moment of its
-own choosing (those that repair needs come by themselves, when nothing else is under way); `fail`:
-byte work fails; `rot`: byte work finds or makes wrong bytes; `depose`: a new directory takes over
-while the old one goes on sending.
+The faults are:
+
+- `drop`, `duplicate`: a message is lost or duplicated.
+- `crash_node`, `crash_client`, `crash_directory`: a process crashes at any point. A directory can
+  also crash between a commit and its outputs, or with the commit's outcome unknown.
+- `expire`: a live client's session expires.
+- `lapse`: a live node's lease expires.
+- `early`: a deadline or retry timer fires while something is still in flight.
+- `beat`: a node sends a heartbeat or inventory at an arbitrary moment. Those needed for repair use
+  no budget, and are sent when nothing else is in flight.
+- `fail`: storage I/O fails.
+- `rot`: storage I/O reads or writes corrupt data.
+- `depose`: a new directory takes over while the old one keeps sending.
 """
 
 from __future__ import annotations
@@ -62,9 +67,9 @@ BLOCK_BYTES: Final = 16
 STATES_MAX: Final = 4_000_000
 
 SHIPPED: Final = ("drain", "evict_recreate_one_slot", "reads", "remote_store", "tiers", "writing")
-"""One world of each kind is explored a second time, as NAME_shipped, with the watermarks and
-back-off that are shipped. In the others, room is given up only for somebody who waits, and what has
-failed is tried again at once.
+"""Worlds, one of each kind, that also run as NAME_shipped with default watermarks and backoff.
+
+Other worlds evict only for a waiting request, and retry a failed operation immediately.
 """
 
 
@@ -76,7 +81,7 @@ class WorldFileError(WorldError):
 
 @define(frozen=True)
 class NodeShape:
-    """`tiers`: `(tier, slots)`, fastest first."""
+    """A node as declared in a world file. `tiers` holds `(tier, slots)`, fastest first."""
 
     name: str
     tiers: tuple[tuple[Tier, int], ...]
@@ -93,7 +98,7 @@ class GroupShape:
 
 @define(frozen=True)
 class WorldFile:
-    """One world as it was written."""
+    """The parsed contents of a world file."""
 
     name: str
     about: str
@@ -105,24 +110,23 @@ class WorldFile:
     clients: tuple[tuple[str, tuple[str, ...]], ...]
     faults: tuple[tuple[str, int], ...]
     pipelined: bool
-    """Steps of the directory are committed together: what one lets out may wait while more are
-    taken.
-    """
+    """Whether the directory batches commits, so that outputs wait during further steps."""
     repair: bool
-    """Heartbeats, retries and deadlines come when nothing else is under way. Off only to show what
-    happens without.
+    """Whether heartbeats, retries and deadlines fire without a fault when nothing is in flight.
+
+    It is disabled only to demonstrate why they are needed.
     """
     spill: bool
     fetch_tries: int
     tier: str
-    """`fast` (every change), or `deep`."""
+    """`fast` (checked on every change) or `deep`."""
     restored: bool
-    """After the setup the metadata are lost, and restored without a backup."""
+    """Whether the metadata is lost after the setup, and restored without a backup."""
     restarts: bool
-    """Whether a dead node may come back (a dead directory always does)."""
+    """Whether a crashed node may restart. A crashed directory always does."""
     states_max: int
     quota: int = 0
-    """Slots that the tenant of all groups may have; 0: any."""
+    """The quota, in slots, of the tenant that owns all groups. 0 means unlimited."""
     shipped: bool = False
 
     def budget(self, fault: str) -> int:
@@ -151,7 +155,7 @@ _WORDS: Final = {
 
 
 def parse_world(name: str, text: str) -> WorldFile:
-    """Read one world. Raises `WorldFileError`."""
+    """Parse the text of a world file. Raises `WorldFileError`."""
     try:
         data = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
@@ -256,14 +260,14 @@ def _group(world: str, name: str, shape: dict[str, Any], before: list[str]) -> G
 
 
 def worlds_folder() -> Path:
-    """`specs/worlds`, which is a part of the installed package too."""
+    """Return the folder `specs/worlds`, which the installed package also contains."""
     return Path(str(files("pinfold"))) / "worlds"
 
 
 def load_world(name: str, folder: Path | None = None) -> WorldFile:
-    """The world of that name.
+    """Load the world with this name.
 
-    Raises `WorldFileError` where there is none, or where it can't be read.
+    Raises `WorldFileError` if the world is unknown or its file cannot be read.
     """
     where = folder or worlds_folder()
     written = name.removesuffix("_shipped")
