@@ -1,9 +1,8 @@
-"""The lessons of the course (`docs/learn/`): what to break, where, and the one small world that
-sees it.
+"""The lessons of the course (`docs/learn/`): for each, a bug and a small world that detects it.
 
-A lesson is an edit of the shipped code. The learner makes it; `pinfold learn N` explores the
-lesson's world with the code as it is then, and tells the shortest story of what goes wrong.
-`broken_apart` makes the edit in a copy: nobody's files are touched.
+A lesson is an edit of the production code, which the learner makes. `pinfold learn N` then checks
+the lesson's world against the edited code and prints the shortest counterexample.
+`check_broken_copy` makes the edit in a temporary copy, and leaves the learner's files unchanged.
 """
 
 from __future__ import annotations
@@ -30,12 +29,12 @@ from pinfold.verify.course.toy_machine import ShelfWorld
 
 ROWS: Final = "core/directory/records/transitions.py"
 SHELF: Final = "shelf"
-"""The world of lessons 1 and 6, which is made of Python."""
+"""The world of lessons 1 and 6, which is defined in Python (`toy_machine.py`)."""
 
 READER: Final = "moved_while_read"
 OWN: Final = {
     READER: """
-about = "A group moves from a node to a shared store while somebody reads it."
+about = "A group moves from a node to a shared store while a client reads it."
 setup = ["create g at n1", "write g", "unpin g"]
 [nodes.n1]
 dram = 1
@@ -47,17 +46,19 @@ a = ["pin g", "unpin g"]
 b = ["move g to s1 pinned"]
 """
 }
-"""Worlds of the course alone, as `specs/worlds` has its own."""
+"""Worlds that only the course uses, in the format of `specs/worlds`."""
 
 STEPS_MAX: Final = 10
 SECONDS_MAX: Final = 5.0
-"""A story that a learner reads to its end, before the tea is cold."""
+"""Limits on each lesson's counterexample, so that it is quick to find and short to read."""
 
 
 @define(frozen=True)
 class Lesson:
-    """`file`, from the package's folder, has `right` once; with `wrong` in its place the first of
-    `worlds` breaks, and the others see nothing of it.
+    """A bug for the learner to introduce.
+
+    `file`, relative to the package's folder, contains `right` exactly once. When `wrong` replaces
+    it, the first of `worlds` finds a violation and the others do not.
     """
 
     name: str
@@ -70,9 +71,9 @@ class Lesson:
 
 @define
 class Seen:
-    """What a world says of the code as it is.
+    """The result of checking one world against the current code.
 
-    `story`: the shortest way to what is wrong, a step each; `what`: what is wrong.
+    `story` is the shortest counterexample, one line per step. `what` describes the violation.
     """
 
     world: str
@@ -89,7 +90,7 @@ class Seen:
 
 
 def _yes(check: str, asks: str) -> tuple[str, str]:
-    """A check of the law, and the same one when it always says yes."""
+    """Return the source of a precondition, and of a version that always passes."""
     head = f"def {check}(g: Group, c: Copy, k: Known) -> bool:\n    return "
     return f"{head}{asks}\n", f"{head}True\n"
 
@@ -103,7 +104,7 @@ def _evicts(state: str) -> tuple[str, str]:
 
 
 def _retires(otherwise: str) -> tuple[str, str]:
-    """What becomes of the old owner at the commit point of a move, and what else could."""
+    """Return the source that retires a move's old owner, and a faulty version of it."""
     head = (
         "def authority_retires(g: Group, c: Copy, o: Copy, held: bool, k: Known) -> Copy | "
         "None:\n    return "
@@ -178,16 +179,14 @@ LESSONS: Final = (
 )
 
 
-# ---- the code as it is
-
-
 def package() -> Path:
     return Path(str(files("pinfold")))
 
 
 def standing(lesson: Lesson) -> tuple[str, int]:
-    """Is the code `whole`, `broken` as the lesson says, or `changed` in another way? And the line
-    of the edit, 0 if unknown.
+    """Return the status of a lesson's code, and the line of its edit (0 if unknown).
+
+    The status is "whole" (original), "broken" (the lesson's edit) or "changed" (another edit).
     """
     text = (package() / lesson.file).read_text(encoding="utf-8")
     if lesson.wrong in text and lesson.right not in text.replace(lesson.wrong, ""):
@@ -202,7 +201,7 @@ def standing(lesson: Lesson) -> tuple[str, int]:
 
 
 def explored(name: str) -> Seen:
-    """A world with the code as it is."""
+    """Model-check a world against the current code."""
     world: Explorable
     if name == SHELF:
         world, told = ShelfWorld(), ShelfWorld().told
@@ -222,9 +221,6 @@ def explored(name: str) -> Seen:
     )
 
 
-# ---- a copy that is broken
-
-
 _APART: Final = """
 import json, sys
 from attrs import asdict
@@ -234,13 +230,13 @@ print(json.dumps([asdict(explored(world)) for world in sys.argv[1:]]))
 
 
 def broken_apart(lesson: Lesson) -> list[Seen]:
-    """What the lesson's worlds say of a copy of the package with the edit.
+    """Check a lesson's worlds against a temporary copy of the package that has the lesson's bug.
 
-    Raises `WorldError` if that can't be made.
+    Raises `WorldError` if the lesson's file is already modified or the copy fails to run.
     """
     if standing(lesson)[0] != "whole":
         raise WorldError(
-            f"{lesson.file} is changed already: put it back first (`git checkout {lesson.file}`)"
+            f"{lesson.file} is already modified: restore it first (`git checkout {lesson.file}`)"
         )
     with TemporaryDirectory(prefix="pinfold-learn-") as folder:
         shutil.copytree(package(), Path(folder, "pinfold"))

@@ -1,10 +1,9 @@
-"""The smallest machine of the course: a shelf with one place, its driver, and every order of events
-around it.
+"""The course's toy state machine: a shelf with one place, and a world that model-checks it.
 
-A place is EMPTY, is being filled by one writer (WRITING), or can be read by all (FULL). `Shelf`
-decides that and does nothing else, as `core/directory` does for groups. `ShelfWorld` is what
-`explorer.search.explore` takes: two clients who each write, end and clear, an ask that comes again
-long after its answer, and a power cut in a commit. `docs/learn/1_machine.md` builds it up.
+The place is EMPTY, being filled by one writer (WRITING), or readable by all (FULL). `Shelf` only
+decides these transitions, as `core/directory` does for groups. `ShelfWorld` is the input of
+`checker.search.explore`: two clients that each write, end and clear, one delayed duplicate request,
+and one power failure during a commit. `docs/learn/1_machine.md` explains each part.
 """
 
 from __future__ import annotations
@@ -37,12 +36,14 @@ class Record:
 
 @define(frozen=True)
 class Ask:
+    """A client's request. `who` is the client, and `what` is "write", "end" or "clear"."""
+
     who: Peer
     what: str
 
 
 class Shelf:
-    """The machine: a record and an ask in, a record and what to do about it out."""
+    """The state machine: it maps a record and a request to a new record and a list of effects."""
 
     def __init__(self, record: Record) -> None:
         self.record = record
@@ -61,24 +62,23 @@ class Shelf:
         return Ready(persist=(("shelf", "place", after),), reply=(Reply(who, "yes"),))
 
 
-# ---- every order of events around it
-
 SCRIPT: Final = ("write", "end", "clear")
-"""What each client asks for, one after the other; a `no` is asked again."""
+"""The requests that each client sends, in order. A client retries a request that gets `no`."""
 
 LATE: Final = ("end",)
-"""What may come again long after its answer. This machine would not survive an old `write`: lesson
-5 says what that takes.
+"""The requests that may be delivered again long after their response.
+
+This state machine cannot tolerate a duplicate `write`. Lesson 5 explains the fix.
 """
 
 
 class _PowerCut(Exception):
-    """The process dies in a commit: nothing of it is stored."""
+    """A crash during a commit, which stores none of the commit's writes."""
 
 
 @define
 class _Disk:
-    """The ports of one process: its store, and the wire on which answers leave."""
+    """A fake metadata store and transport for one process. It records the replies that are sent."""
 
     record: Record
     cut: bool
@@ -99,9 +99,10 @@ class _Disk:
 
 @define(frozen=True)
 class Now:
-    """`done`: how far each client has come in its script.
+    """One state of `ShelfWorld`.
 
-    `late`, `cuts`: how many late asks and power cuts may still come.
+    `done` is each client's position in its script. `late` and `cuts` are the remaining budgets of
+    duplicate requests and power failures.
     """
 
     record: Record = Record()
@@ -111,7 +112,7 @@ class Now:
 
 
 class ShelfWorld:
-    """What the explorer asks of a world."""
+    """A world of two clients and one shelf, which implements `Explorable` for the model checker."""
 
     clients = (Peer("a"), Peer("b"))
     trying: Label = NOTHING
@@ -146,33 +147,35 @@ class ShelfWorld:
         return found
 
     def _asked(self, state: Now, at: int, ask: Ask, cut: bool = False) -> Now:
-        """The client goes on when it has heard `yes`."""
+        """Return the state after a request. The client advances only if it receives `yes`."""
         record, said = _run(state.record, ask, cut)
         done = list(state.done)
         done[at] += "yes" in said
         return evolve(state, record=record, done=tuple(done))
 
     def check(self, state: Now) -> None:
-        """Whoever has been told to write is the writer until it has ended."""
+        """Check that a client whose `write` was accepted remains the writer until its `end`."""
         for who, done in zip(self.clients, state.done, strict=True):
             if done == 1 and state.record != Record(Place.WRITING, who):
                 there = f"{state.record.place.name} {state.record.writer}".strip()
                 raise InvariantViolation(
-                    "COPY-1", f"{who} is still writing, and the shelf says {there}"
+                    "COPY-1", f"{who} is still writing, but the shelf is {there}"
                 )
 
     def why_not_quiescent(self, state: Now) -> str:
         return "the shelf waits for a writer" if state.record.place is Place.WRITING else ""
 
     def shown(self, state: Now) -> tuple[int, ...]:
+        """Return the state as a tuple of integers, for counterexamples."""
         return (int(state.record.place), *state.done, state.late, state.cuts)
 
     def told(self, label: Label) -> str:
+        """Format a step's label as text."""
         return str(label[0][0])
 
 
 def _run(record: Record, ask: Ask, cut: bool = False) -> tuple[Record, tuple[str, ...]]:
-    """One process takes one ask: what is stored after it, and what was said."""
+    """Handle one request in a new process, and return the stored record and the replies."""
     disk = _Disk(record, cut)
     driver = Driver(Shelf(record), store=disk, wire=disk)
     try:
