@@ -1,6 +1,4 @@
-"""Client histories: each operation with its timing and response, one JSON object per line
-(`specs/history.md`).
-"""
+"""Client histories: their format (`specs/history.md`), recording and linearizability checking."""
 
 from pinfold.verify.history.format import BadHistory, History, Op, Verdict, load, parse
 

@@ -1,19 +1,20 @@
-"""Could this history have happened? Decided by sorting, in O(n log n).
+"""Linearizability checking of a client history by sorting, in O(n log n).
 
-A directory's changes have one order: the revision. So what is left to check is that this order
-agrees with what clients saw:
-  real time   an operation that was asked after another was answered does not stand before it in the
-              order (LIN-1);
-  epochs      a group's epoch at a revision is the newest decision up to it: no older one, no later
-              one (LIN-1, EPOCH-1);
-  sessions    the same by each client's own clock: it reads its own writes, and never backwards
-              (LIN-1);
-  numbers     one answer per number, one change per revision, one hold per number (ONCE-1);
-  holds       taken once, ended once, said when lost; no evict under a REF (HOLD-1);
-  copies      one copy id is one group's, has one manifest hash and one content (COPY-3, BYTES-1);
-              one owner per epoch (OWN-1).
-The first violation of each kind is reported with the smallest part of the history that shows it:
-every witness here is an answer, the answers that it contradicts, and nothing else.
+Revisions totally order a directory's changes, so it suffices to check that this order agrees with
+what the clients observed:
+
+- Real time: an operation invoked after another has returned is not ordered before it (LIN-1).
+- Epochs: a group's epoch at a revision is its latest decision up to that revision (LIN-1, EPOCH-1).
+- Sessions: the real-time rule on each client's own clock, which gives read-your-writes and
+  monotonic reads (LIN-1).
+- Sequence numbers: one response and one hold per command, and one change per revision (ONCE-1).
+- Holds: each is acquired once, released once and reported if lost, and a group with a ref is not
+  evicted (HOLD-1).
+- Copies: a copy ID has one group, one manifest hash and one content (COPY-3, BYTES-1), and a group
+  has one owner per epoch (OWN-1).
+
+The first violation of each kind is reported with a minimal witness: one response, and the responses
+that it contradicts.
 """
 
 from __future__ import annotations
@@ -39,10 +40,10 @@ Found = Iterator[Violation]
 
 
 def check(history: History, budget: int = BUDGET) -> Verdict:
-    """The verdict.
+    """Check a history against all rules, and return the verdict.
 
-    Where an answer lacks the revision that orders it, all orders are searched, up to `budget` steps
-    a group.
+    If a response lacks the revision that would order it, all orderings of its group's operations
+    are searched, for up to `budget` steps per group.
     """
     begun = time.perf_counter()
     violations = tuple(violation for rule in RULES for violation in _first(rule(history)))
@@ -111,18 +112,15 @@ def _first(found: Found) -> Iterator[Violation]:
 
 
 def told(op: Op) -> bool:
-    """Was the directory asked, and does the answer say when it was true?"""
+    """Return whether the operation has a response that carries a directory revision."""
     return op.returned is not None and op.revision > 0
 
 
-# ---- the order
-
-
 def real_time(history: History) -> Found:
-    """LIN-1 between all clients, by the common clock.
+    """Check LIN-1 across all clients, if the history has a common clock.
 
-    Queries are judged within their term: a directory that was deposed and does not know may still
-    answer them, and each client puts aside what is older than it has seen.
+    Queries are compared only within their term: a directory that does not yet know that it was
+    deposed may still answer them, and each client discards responses older than those it has seen.
     """
     if history.clock == "common":
         yield from _agrees(
@@ -131,7 +129,7 @@ def real_time(history: History) -> Found:
 
 
 def sessions_agree(history: History) -> Found:
-    """LIN-1 within each client, by its own clock."""
+    """Check LIN-1 within each client, by that client's own clock."""
     by_client: dict[str, list[Op]] = defaultdict(list)
     for op in history.ops:
         if told(op):
@@ -141,14 +139,16 @@ def sessions_agree(history: History) -> Found:
 
 
 def _agrees(ops: Iterable[Op], kind: Callable[[Op], int]) -> Found:
-    """Place the operations in the order of their revisions, each as early as possible: a change at
-    its revision, then the answers that were true at it. If one would stand after its own answer, an
-    operation before it was told something too old. `kind` of an operation: 0 if it counts against
-    all others, or its term if it counts only against that term's (see `terms_rise`).
+    """Check that the revision order of `ops` agrees with their real-time order.
+
+    Each operation is placed as early as possible: a change at its revision, followed by the reads
+    of that revision. It is a violation if an operation returned before an earlier-placed one was
+    invoked. `scope_of` returns 0 if an operation is compared with all others, or its term if only
+    with those of that term (see `check_terms_monotonic`).
     """
     latest: dict[int, Op] = {}
     at = [(op.revision, not op.effect, op.invoke, index, op) for index, op in enumerate(ops)]
-    at.sort()  # no two have one index, so operations themselves are never compared
+    at.sort()  # indexes are unique, so the operations themselves are never compared
     for _, _, _, _, op in at:
         mine = kind(op)
         for other in (0, op.term):
@@ -160,9 +160,7 @@ def _agrees(ops: Iterable[Op], kind: Callable[[Op], int]) -> Found:
 
 
 def _sentence(op: Op, later: Op) -> str:
-    """`op` was answered before `later` was asked, and its answer is of a later revision (or of the
-    same change).
-    """
+    """Name the anomaly in which `later` began after `op` returned, but is ordered before it."""
     if later.client == op.client:
         kind = {
             (
@@ -190,7 +188,7 @@ def _sentence(op: Op, later: Op) -> str:
 
 
 def terms_rise(history: History) -> Found:
-    """EPOCH-1: a later revision is never of an earlier term."""
+    """EPOCH-1: a later revision never belongs to an earlier term."""
     newest: Op | None = None
     for op in sorted((op for op in history.ops if told(op)), key=lambda op: (op.revision, op.term)):
         if newest is not None and op.term < newest.term:
@@ -204,9 +202,7 @@ def terms_rise(history: History) -> Found:
 
 
 def epochs_agree(history: History) -> Found:
-    """LIN-1 and EPOCH-1 per group: at revision R the epoch is the newest decision that is not after
-    R.
-    """
+    """LIN-1, EPOCH-1: a group's epoch at revision R is its latest decision at or before R."""
     by_group: dict[str, list[Op]] = defaultdict(list)
     for op in history.ops:
         if told(op) and op.epoch > 0:
@@ -234,7 +230,7 @@ def epochs_agree(history: History) -> Found:
 
 
 def owners_agree(history: History) -> Found:
-    """OWN-1: one owner per (group, epoch)."""
+    """OWN-1: a group has one owner per epoch."""
     seen: dict[tuple[str, int], Op] = {}
     for op in history.ops:
         if op.owner and op.epoch:
@@ -247,11 +243,8 @@ def owners_agree(history: History) -> Found:
                 )
 
 
-# ---- exactly once
-
-
 def numbers_answer_once(history: History) -> Found:
-    """ONCE-1: a number has one answer."""
+    """ONCE-1: all responses to one sequence number are identical."""
     seen: dict[tuple[int, int, int], Op] = {}
     for op in history.ops:
         if op.number and op.returned is not None and op.outcome != "unknown":
@@ -269,9 +262,7 @@ def _answer(op: Op) -> tuple[object, ...]:
 
 
 def changes_happen_once(history: History) -> Found:
-    """ONCE-1: each change has a revision of its own; two at one are two histories of one
-    directory.
-    """
+    """ONCE-1: each change has its own revision, or else the directory's history has forked."""
     seen: dict[int, Op] = {}
     for op in history.ops:
         if op.effect and told(op):
@@ -282,13 +273,10 @@ def changes_happen_once(history: History) -> Found:
                 )
 
 
-# ---- holds
-
-
 def holds_begin_and_end_once(history: History) -> Found:
-    """HOLD-1: one number takes a hold, and one releases it.
+    """HOLD-1: exactly one command acquires a hold, and at most one releases it.
 
-    If it had ended before its release, somebody had ended it.
+    If a release finds that the hold has already ended, another operation must have ended it.
     """
     holds = _by_hold(history)
     for op in history.ops:
@@ -307,7 +295,7 @@ def holds_begin_and_end_once(history: History) -> Found:
         if op.op in RELEASES and op.outcome == "ok":
             yield from _released(op, began, holds, history)
         elif _is_denied(op) and began is not None and op.session == began.session:
-            # Another session's hold is unknown to it.
+            # Only the holder's session counts: another session correctly gets `UnknownHold`.
             able = (*holds.ending.get(op.hold, ()), *holds.wide.get(began.session, ()))
             if began.revision <= op.revision and not any(
                 _may_have_ended(one, op, history) for one in able
@@ -325,9 +313,10 @@ def _is_denied(op: Op) -> bool:
 
 @define
 class Holds:
-    """By hold: who took it, whose release ended it, who tried to.
+    """The operations of a history that acquire and release each hold, by hold ID.
 
-    `wide`: by session, what ends many holds at once.
+    `released_by` is the successful release, and `release_attempts` lists all attempts.
+    `bulk_releases` lists, by session, the operations that end many holds at once.
     """
 
     taken: dict[str, Op] = field(factory=dict)
@@ -355,7 +344,7 @@ def _number(op: Op) -> tuple[int, int, int]:
 
 
 def _may_have_ended(one: Op, op: Op, history: History) -> bool:
-    """May `one` have ended the hold before `op` was told so?"""
+    """Return whether `other` may have ended the hold before `op` was told that it had ended."""
     assert op.returned is not None
     if one is op or _number(one) == _number(op):
         return False
@@ -391,10 +380,10 @@ def _released(op: Op, began: Op | None, holds: Holds, history: History) -> Found
 
 
 def no_evict_under_a_hold(history: History) -> Found:
-    """HOLD-1: nobody evicts a group between the taking of a REF and its successful release.
+    """HOLD-1: a group is not evicted between the acquisition of a ref and its successful release.
 
-    The same is true of a PIN, if the history is complete and nothing in it gives pinned copies up
-    (a move or drain of them, a dropped replica).
+    The same applies to pins if the history is complete and has no operation that gives up a pinned
+    copy (a move or drain of pinned copies, or a dropped replica).
     """
     kinds = ("ref", "pin") if pins_are_firm(history) else ("ref",)
     holds = _by_hold(history)
@@ -420,13 +409,8 @@ def no_evict_under_a_hold(history: History) -> Found:
                 yield Violation("HOLD-1", sentence, (began, ordered[index], end))
 
 
-# ---- copies
-
-
 def copies_are_one_thing(history: History) -> Found:
-    """COPY-3, BYTES-1: a copy id is of one group, with one manifest hash, and each block of it
-    reads the same for ever.
-    """
+    """COPY-3, BYTES-1: a copy ID has one group, one manifest hash and immutable blocks."""
     groups: dict[str, Op] = {}
     manifests: dict[str, Op] = {}
     blocks: dict[tuple[str, str], Op] = {}

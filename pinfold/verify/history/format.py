@@ -1,12 +1,13 @@
-"""Client histories: each operation with its timing and response, one JSON object per line
-(`specs/history.md`).
+"""The history format: one JSON object per client operation, with its timing and response.
 
     {"history": 1, "clock": "common", "complete": true}
-    {"client": "client/a", "session": 3, "number": 1, "op": "pin", "group": "5f...", "invoke": 4, "return": 9,
-     "outcome": "ok", "effect": true, "term": 1, "revision": 12, "epoch": 7, "copy": "c0.5.0", "hold": "h3.1.0", ...}
+    {"client": "client/a", "session": 3, "number": 1, "op": "pin", "group": "5f...", "invoke": 4,
+     "return": 9, "outcome": "ok", "effect": true, "term": 1, "revision": 12, "epoch": 7,
+     "copy": "c0.5.0", "hold": "h3.1.0", ...}
 
-Responses carry their revision, and routes their group's epoch, so `check.py` decides
-linearizability by sorting. `search.py` tries every ordering instead, and serves as its test oracle.
+`specs/history.md` specifies the format. Responses carry their revision, and routes their group's
+epoch, so `check.py` decides linearizability by sorting. `search.py` tries every ordering instead,
+and serves as its test oracle.
 """
 
 from __future__ import annotations
@@ -35,13 +36,15 @@ class BadHistory(PinfoldError):
 
 @define
 class Op:
-    """One operation of one client. Times are of the clock that the history's header names;
-    `returned` None: never answered.
+    """One operation of one client. Times are on the clock that the history's header names.
 
-    `number` 0: a query. `effect`: the answer says that it changed something, at a revision of its
-    own. `epoch` and `revision` 0: not told. `content`: the bytes that were read or written, as
-    block -> checksum. `owner`: the authoritative copy and its node, as the record said. `reason`:
-    why it was refused.
+    - `returned`: None if there was no response.
+    - `number`: the command's sequence number, or 0 for a query.
+    - `effect`: the response reports a change, which has its own revision.
+    - `epoch`, `revision`: 0 if the response carries none.
+    - `content`: the checksum of each block that was read or written.
+    - `owner`: the authoritative copy and its node, according to the directory.
+    - `reason`: why the operation was refused.
     """
 
     client: str
@@ -65,17 +68,17 @@ class Op:
     request: str = ""
     waiting: bool = False
     pinned_too: bool = False
-    """A move or drain that moves pinned copies as well."""
+    """Whether the operation is a move, drain or purge that also affects pinned copies."""
     content: dict[str, int] = field(factory=dict)
     line: int = 0
-    """Where it stands in its file; 0 while it is in none."""
+    """The operation's line number in its history file, or 0 if it has none."""
 
     def __str__(self) -> str:
         told = [f"{name} {value}" for name, value in self._told() if value]
         until = "never answered" if self.returned is None else f"{self.outcome} at {self.returned}"
         number = f" #{self.number}" if self.number else ""
         return (
-            f"line {self.line}: {self.client} {self.op}{number} asked at {self.invoke}, {until}: "
+            f"line {self.line}: {self.client} {self.op}{number} invoked at {self.invoke}, {until}: "
             f"{', '.join(told)}"
         )
 
@@ -123,9 +126,11 @@ _TYPES: Final[dict[str, type]] = {
 
 @define
 class History:
-    """`clock`: "common", all times are of one clock (or one count of events), or "own", each client
-    has its own. `complete`: all that anybody asked is in it, so that what nobody asked has not
-    happened.
+    """A list of client operations.
+
+    `clock` is "common" if all times come from one clock or event counter, or "own" if each client
+    has its own. `complete` means that every request was recorded, so an unrecorded one did not
+    occur.
     """
 
     ops: list[Op] = field(factory=list)
@@ -133,7 +138,7 @@ class History:
     complete: bool = False
 
     def lines(self) -> Iterator[str]:
-        """The file, line by line."""
+        """Yield the lines of the history file: the header, then one line per operation."""
         yield json.dumps({"history": VERSION, "clock": self.clock, "complete": self.complete})
         for op in self.ops:
             yield json.dumps(_document(op), separators=(",", ":"))
@@ -154,11 +159,8 @@ def _document(op: Op) -> dict[str, Any]:
     return {**kept, "return": returned, "outcome": op.outcome}
 
 
-# ---- reading
-
-
 def load(path: Path) -> History:
-    """A history from its file. Raises `BadHistory`."""
+    """Read a history from a file. Raises `BadHistory`."""
     try:
         with path.open(encoding="utf-8-sig") as file:
             return parse(file, str(path))
@@ -167,9 +169,9 @@ def load(path: Path) -> History:
 
 
 def parse(lines: Iterable[str], name: str = "history") -> History:
-    """A history from its lines.
+    """Parse a history from its lines.
 
-    An answer that was never written down is a `return` of null, not a broken line.
+    An operation without a recorded response is valid, and has a `return` of null.
     """
     history: History | None = None
     for at, line in enumerate(lines, 1):
@@ -221,14 +223,11 @@ def _op(document: dict[str, Any], line: int, where: str) -> Op:
     return op
 
 
-# ---- verdicts
-
-
 @define
 class Violation:
-    """What no correct run can show.
+    """An anomaly that no correct run can produce.
 
-    `ops` is the smallest part of the history that shows it; `rule` is the invariant.
+    `rule` is the violated invariant, and `ops` is the smallest part of the history that shows it.
     """
 
     rule: str
@@ -238,9 +237,10 @@ class Violation:
 
 @define
 class Verdict:
-    """`word`: "ok", "violated" or "unknown" (a search has met its bound).
+    """The result of checking a history.
 
-    `bounds` say what was looked at, and how far.
+    `status` is "ok", "violated" or "unknown" (a search reached its limit). `bounds` describes what
+    was checked, and to what extent.
     """
 
     word: str
@@ -252,7 +252,7 @@ class Verdict:
     seconds: float = 0.0
 
     def lines(self) -> Iterator[str]:
-        """The verdict for people."""
+        """Yield the verdict as human-readable lines."""
         for violation in self.violations:
             yield f"{violation.rule}: {violation.sentence}"
             yield from (f"    {op}" for op in violation.ops)
@@ -262,7 +262,7 @@ class Verdict:
         )
 
     def document(self) -> dict[str, Any]:
-        """The verdict for machines."""
+        """Return the verdict as a JSON object."""
         violations = [
             {
                 "rule": each.rule,

@@ -1,14 +1,13 @@
-"""Write down what clients ask and are told, as it happens: a history
-(`pinfold/verify/history/format.py`).
+"""Recording of clients' requests and responses as a history (see `format.py`).
 
     recorder = Recorder()
-    recorder.watch("client/a", member.driver)        # the driver of a client machine, in whatever world it runs
+    recorder.watch("client/a", driver)  # the driver of a client state machine, in any environment
     ...
     recorder.history(complete=True).save(path)
 
-The recorder stands between a driver and its client machine. It reads the commands, queries and
-requests that leave, and the answers that the machine accepts (not those that it puts aside as old).
-It changes nothing: no order, no time, no byte.
+The recorder sits between a driver and its client state machine. It sees the outgoing commands,
+queries and requests, and the responses that the client accepts (not those that it discards as
+stale). It does not alter their order, timing or contents.
 """
 
 from __future__ import annotations
@@ -59,12 +58,14 @@ NAMES: Final[dict[type, str]] = {
     r.AbortWrite: "abort_write",
     r.NodeStat: "node_stat",
 }
-"""The word of each request in a history."""
+"""The operation name that a history uses for each type of request."""
 
 
 class Recorder:
-    """`clock` gives the time of an event; by default events are counted, which is one clock for all
-    clients of one process.
+    """A collector of the operations of one or more clients.
+
+    `clock` returns the time of an event. By default events are counted, which gives a common clock
+    to all clients of one process.
     """
 
     def __init__(self, clock: Callable[[], int] | None = None) -> None:
@@ -74,25 +75,25 @@ class Recorder:
         self._open: dict[tuple[Any, ...], list[Op]] = {}
         self._first: dict[tuple[Any, ...], tuple[list[Op], Any]] = {}
         self.promised: dict[str, int] = {}
-        """Since when a directory may tell something unasked, by the token under which it does."""
+        """By token, the earliest time at which the directory may send a promised notification."""
 
     def watch(self, client: str, driver: Driver) -> None:
-        """From now on write down what the client machine of this driver asks and is told."""
+        """Start recording the requests and responses of this driver's client."""
         machine = driver.machine
         assert isinstance(machine, Client)
         driver.machine = _Watched(client, machine, self)
 
     def history(self, *, complete: bool = False, clock: str = "common") -> History:
-        """What there is so far, in the order of asking. What has no answer yet is `unknown`."""
+        """Return the operations so far, in invocation order. Open ones have outcome `unknown`."""
         ops = [*self._ended, *(op for ops in self._open.values() for op in ops)]
         ops.sort(key=lambda op: (op.invoke, op.client, op.number, op.item))
         return History([evolve(op, line=at + 2) for at, op in enumerate(ops)], clock, complete)
 
     def take(self) -> list[Op]:
-        """What has ended since the last take.
+        """Remove and return the operations that have completed since the last call.
 
-        It is forgotten here, so that the recorder of a long run stays small. May be called while
-        the machines work in another thread.
+        This keeps the recorder small in a long run. It is safe to call while the clients run in
+        another thread.
         """
         taken = self._ended[: len(self._ended)]
         del self._ended[: len(taken)]
@@ -100,29 +101,27 @@ class Recorder:
         self.promised.clear()
         return taken
 
-    # ---- from the machines
-
     def now(self) -> int:
-        """The time of an event; later events have later times."""
+        """Return the timestamp of a new event. Later events have later timestamps."""
         self._count += 1
         return self._count if self._clock is None else self._clock()
 
     def asked(self, key: tuple[Any, ...], ops: list[Op]) -> None:
-        """A message has left for the first time."""
+        """Record a request's operations as open, unless the request is a retransmission."""
         if key not in self._open:
             self._open[key] = ops
 
     def answered(self, key: tuple[Any, ...], answer: Any, term: int, revision: int) -> None:
-        """Its answer was accepted."""
+        """Complete a request's operations with the response that the client accepted."""
         ops = self._open.pop(key, None)
         if ops is not None:
             self._ended += _end(ops, answer, term, revision, self.now())
             self._first[key] = ops, answer
 
     def again(self, key: tuple[Any, ...], event: a.Answered) -> None:
-        """An answer to a number that has one.
+        """Record another response to an answered command, if it differs from the first.
 
-        It must be the same (ONCE-1); a different one is written down as well.
+        A different response violates ONCE-1, which the checker then reports.
         """
         ops, first = self._first.get(key, ([], event.answer))
         if event.answer != first:
@@ -130,9 +129,9 @@ class Recorder:
 
 
 class _Watched:
-    """A client machine with a recorder at its door.
+    """A wrapper of a client state machine that reports each step's messages to a recorder.
 
-    Open operations are known by session and number, or by token.
+    Open operations are keyed by session and sequence number, or by token.
     """
 
     def __init__(self, client: str, machine: Client, recorder: Recorder) -> None:
@@ -150,8 +149,9 @@ class _Watched:
         return ready
 
     def _hear(self, event: Any, waiting: tuple[Any, ...], session: int) -> None:
-        """Record the event if it is an answer that the machine has accepted: what had waited for it
-        waits no more.
+        """Record the event if it is a response that the client accepted.
+
+        The client accepted it if the request was pending before the step and no longer is.
         """
         state, recorder = self._machine.state, self._recorder
         if isinstance(event, a.Answered):
@@ -181,7 +181,8 @@ class _Watched:
                 self._recorder.asked(key, list(_numbered(self._client, message, at)))
             elif type(message) in NAMES:
                 key = (message.token,)
-                # The answer may have left before the question.
+                # The directory may have sent its notification before this query, so date the query
+                # from the `Create` that requested the notification.
                 since = self._recorder.promised.get(message.token, at)
                 self._recorder.asked(
                     key, [_query(self._client, message, since, int(self._machine.state.session.id))]
@@ -189,9 +190,6 @@ class _Watched:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._machine, name)
-
-
-# ---- what is asked
 
 
 def _promises(command: c.Command) -> list[str]:
@@ -246,7 +244,7 @@ def _hold(hold: HoldId | None) -> str:
 
 
 def _content(message: Any) -> dict[str, int]:
-    """Blocks and their checksums, of a write or of what was read."""
+    """Return the checksum of each block of a write or a read response, or {} for other messages."""
     if not isinstance(message, r.Write | r.Blocks):
         return {}
     return {
@@ -255,17 +253,14 @@ def _content(message: Any) -> dict[str, int]:
     }
 
 
-# ---- what is told
-
-
 def _revision(answer: Any) -> int:
     return int(getattr(answer, "revision", 0))
 
 
 def _end(ops: list[Op], answer: Any, term: int, revision: int, at: int) -> list[Op]:
-    """The operations of one message with their answers.
+    """Complete the operations of one request with its response.
 
-    One that speaks of several groups becomes one for each.
+    An operation whose response covers several groups becomes one operation per group.
     """
     ended: list[Op] = []
     answers = answer.items if isinstance(answer, a.BatchAnswer) else (answer,) * len(ops)
@@ -307,7 +302,10 @@ def _told(op: Op, answer: Any) -> list[Op]:
 
 
 def _prefix(op: Op, answer: a.PrefixPinned) -> list[Op]:
-    """Each pin of a run is a change with a revision of its own; the answer has the last one."""
+    """Split a prefix pin into one operation per pin.
+
+    Each pin has its own revision, and the response carries the last of them.
+    """
     last = len(answer.routes) - 1
     return [
         evolve(
@@ -332,7 +330,7 @@ def _at_route(op: Op, route: a.Route) -> Op:
 
 
 def _changed(op: Op, answer: Any) -> Op:
-    """Answers whose fields are those of the operation."""
+    """Copy the fields of a single-group response into its operation."""
     known: dict[str, Any] = {}
     if isinstance(answer, a.Created):
         known = {

@@ -1,10 +1,10 @@
-"""Try every order: the general search (Wing and Gong, with Lowe's cache), for answers that carry no
-revision, and as an oracle.
+"""General linearizability search (Wing and Gong, with Lowe's cache), which tries every ordering.
 
-It knows nothing of sorting. It places one operation after the other, any whose predecessors in real
-time are placed already, and asks a small model of one group whether the answer fits: revisions that
-rise, epochs that were decided in between, holds that are taken, released or gone. Operations that
-nobody saw end may stand anywhere after they were asked, or nowhere.
+It handles responses that carry no revision, and is the test oracle of the sorting checker, of which
+it is independent. It repeatedly places an operation whose real-time predecessors are already
+placed, and checks the response against a small model of one group: revisions rise, epochs were
+decided in between, and holds are acquired, released or lost. An operation without a response may be
+placed anywhere after its invocation, or omitted.
 """
 
 from __future__ import annotations
@@ -17,15 +17,15 @@ from attrs import define
 from pinfold.verify.history.format import RELEASES, TAKES, History, Op
 
 BUDGET: Final = 200_000
-"""A search that takes more steps gives up, and its result is "unknown"."""
+"""The default step limit. A search that exceeds it stops with the result "unknown"."""
 
 
 @define(frozen=True)
 class Model:
-    """One group as its clients see it.
+    """The sequential model of one group, as its clients observe it.
 
-    `epoch` was last seen at revision `seen`. `live` holds may be released, `lost` ones were under
-    an evict, `ended` ones were released or said to be lost.
+    `epoch` was last observed at revision `epoch_seen_at`. `live` holds can be released, `lost`
+    holds were live during an eviction, and `ended` holds were released or reported as lost.
     """
 
     revision: int = 0
@@ -38,10 +38,11 @@ class Model:
 
 @define(frozen=True)
 class Scene:
-    """What is the same in all orders.
+    """The assumptions that apply to every ordering of a group's operations.
 
-    `common`: times of different clients compare. `firm`: holds under which nobody can evict.
-    `excused`: holds that are released, though the history does not show who took them.
+    - `common_clock`: the timestamps of different clients are comparable.
+    - `blocking_holds`: holds that forbid an eviction.
+    - `excused`: holds that are released although the history does not show their acquisition.
     """
 
     common: bool = True
@@ -51,9 +52,9 @@ class Scene:
 
 @define(frozen=True)
 class Result:
-    """`word`: "ok", "violated" or "unknown".
+    """The result of a search. `status` is "ok", "violated" or "unknown".
 
-    `smallest`: operations none of which can be left out, when violated.
+    For a violation, `smallest` is a witness from which no operation can be removed.
     """
 
     word: str
@@ -62,9 +63,7 @@ class Result:
 
 
 def decided_by_order(op: Op) -> bool:
-    """Whether sorting is enough: the operation has a revision, or says nothing that an order would
-    have to explain.
-    """
+    """Return whether sorting can check an operation: it has a revision, or constrains no order."""
     answered = op.returned is not None and op.outcome == "ok"
     loose = (
         answered and op.revision == 0 and (op.epoch > 0 or op.op in (*TAKES, *RELEASES, "evict"))
@@ -73,7 +72,7 @@ def decided_by_order(op: Op) -> bool:
 
 
 def scene_of(ops: Iterable[Op], history: History) -> Scene:
-    """The scene of the operations of one group."""
+    """Return the search context for the operations of one group."""
     told = list(ops)
     kinds = ("ref", "pin") if pins_are_firm(history) else ("ref",)
     taken = {op.hold for op in told if op.op in TAKES and op.outcome == "ok"}
@@ -85,14 +84,14 @@ def scene_of(ops: Iterable[Op], history: History) -> Scene:
 
 
 def pins_are_firm(history: History) -> bool:
-    """Is nothing in the history that gives pinned copies up, and nothing missing from it?"""
+    """Return whether pins forbid eviction: the history is complete and gives up no pinned copy."""
     return history.complete and not any(
         op.pinned_too or op.op == "drop_replica" for op in history.ops
     )
 
 
 def may_have_taken(op: Op, hold: str) -> bool:
-    """Whether `op` has taken this hold, or may have: nobody knows its answer."""
+    """Return whether `op` acquired this hold, or may have because its outcome is unknown."""
     if op.op not in TAKES:
         return False
     return (
@@ -103,7 +102,7 @@ def may_have_taken(op: Op, hold: str) -> bool:
 
 
 def after(op: Op, model: Model, scene: Scene) -> Model | None:
-    """The group after `op`, or None: its answer does not fit."""
+    """Return the model after `op`, or None if the response is impossible in this state."""
     revision, epoch, seen = model.revision, model.epoch, model.seen
     if op.revision:
         if op.revision < revision or (op.effect and op.revision == revision):
@@ -149,7 +148,7 @@ def _holds(op: Op, model: Model, scene: Scene) -> Holds | None:
 
 
 def search(ops: Iterable[Op], history: History, budget: int = BUDGET) -> Result:
-    """Is there an order of these operations of one group that explains every answer?"""
+    """Search for an ordering of one group's operations that explains every response."""
     kept = [op for op in ops if op.returned is not None or op.op in RELEASES]
     word, steps = _search(kept, scene_of(kept, history), budget)
     if word != "violated":
@@ -185,7 +184,7 @@ def _search(ops: list[Op], scene: Scene, budget: int) -> tuple[str, int]:
 
 
 def _predecessors(op: Op, ops: list[Op], common: bool) -> int:
-    """Those that had their answers before `op` was asked, as bits."""
+    """Return the bit mask of the operations that returned before `op` was invoked."""
     return sum(
         1 << at
         for at, one in enumerate(ops)
