@@ -1,9 +1,9 @@
-"""Rows with a fault. Their contracts must be refuted: a proof that also holds of a wrong row proves
-nothing.
+"""Canaries: deliberately faulty transitions, whose contracts the prover must refute.
 
-Each canary names the invariant that it breaks. Together they break every invariant, and each check
-that a proof needs is left out of some row. A canary is checked against its invariant alone, so that
-the right property is the one that sees it.
+A proof that also passes for a wrong transition is vacuous. Each canary names the invariant that it
+violates. Together they violate every invariant, and omit each precondition that a proof needs. A
+canary is checked against its own invariant only, which confirms that the intended property detects
+it.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ BY_NAME: Final = {row.name: row for row in ROWS}
 
 @define(frozen=True)
 class Canary:
-    """`row` with a fault that breaks invariant `breaks`, visible in `view` ("Any" or "Named")."""
+    """A faulty transition that violates the invariant `breaks` in `view` ("Any" or "Named")."""
 
     name: str
     row: Row
@@ -31,46 +31,50 @@ class Canary:
     view: str
 
 
-# ---- faulty bodies
-
-
 def sealed_without_hash(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
+    """Seal a write without recording its manifest hash."""
     after, copy = transitions.sealed(g, c, k)
     after.manifest = b""
     return after, copy
 
 
 def ended_in_local(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
+    """Make a group LOCAL after its write was aborted."""
     after, copy = transitions.write_ended(g, c, k)
     after.state = State.LOCAL
     return after, copy
 
 
 def created_in_place(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
+    """Recreate a group without updating `created`, so that old copies count as current."""
     after, copy = transitions.create(g, c, k)
     after.created = g.created
     return after, copy
 
 
 def created_without_version(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
+    """Create a group without incrementing its version."""
     after, copy = transitions.create(g, c, k)
     after.version = g.version
     return after, copy
 
 
 def moved_without_target(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
+    """Start a move without recording its target."""
     after, copy = transitions.move(g, c, k)
     after.target = NO_COPY
     return after, copy
 
 
 def committed_in_old_epoch(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
+    """Commit a move without starting a new epoch."""
     after, copy = transitions.take_over(g, c, k)
     after.epoch = g.epoch
     return after, copy
 
 
 def aborted_away_from_home(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
+    """Abort a move out of a shared store into the state LOCAL instead of REMOTE."""
     after, copy = transitions.move_ended(g, c, k)
     if after.state is State.REMOTE:
         after.state = State.LOCAL
@@ -78,7 +82,7 @@ def aborted_away_from_home(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | N
 
 
 def aborted_in_silence(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
-    """The source was lost too, and nobody is told."""
+    """Abort a move into the state LOCAL although its source was lost, which hides the loss."""
     after, copy = transitions.move_ended(g, c, k)
     if k.authority == NO_COPY:
         after.state = State.LOCAL
@@ -86,25 +90,28 @@ def aborted_in_silence(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]
 
 
 def lost_with_its_source(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
-    """The move goes on, and still names the source that is gone."""
+    """Continue a move with a record that still names the lost source."""
     after, copy = transitions.authority_gone(g, c, k)
     after.source = g.source
     return after, copy
 
 
 def lost_and_still_leaving(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
+    """Keep a deferred eviction pending after the group was lost."""
     after, copy = transitions.authority_gone(g, c, k)
     after.leaving = g.leaving
     return after, copy
 
 
 def back_in_old_epoch(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
+    """Let a returning authoritative copy keep its old epoch."""
     after, copy = transitions.come_back(g, c, k)
     after.epoch = g.epoch
     return after, copy
 
 
 def back_and_smaller(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
+    """Set a returning copy's size to zero slots."""
     after, copy = transitions.come_back(g, c, k)
     if copy is not None:
         copy.slots = 0
@@ -112,54 +119,57 @@ def back_and_smaller(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
 
 
 def two_authorities(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
+    """Make a new replica authoritative in addition to the current authoritative copy."""
     return transitions.noted(g), transitions.in_role(c, Role.AUTHORITATIVE)
 
 
 def freed_while_absent(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
+    """Start freeing a retiring copy even if its node is unreachable."""
     return transitions.noted(g), transitions.in_role(c, Role.FREEING)
 
 
 def never_over(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
-    """EVICTING for ever."""
+    """Stay in EVICTING after the last copy is gone."""
     return transitions.noted(g), None
 
 
 def over_too_early(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
+    """Enter EVICTED although other copies remain."""
     return transitions.decided(g, k, State.EVICTED, reason=g.reason), None
 
 
 def dropped_at_once(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
+    """Start freeing a dropped replica immediately, even if it is pinned."""
     return transitions.noted(g), transitions.in_role(c, Role.FREEING)
 
 
 def goes_back(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
+    """Turn a returning RETIRING copy into a replica."""
     return transitions.noted(g), transitions.in_role(c, Role.REPLICA)
 
 
 def deleted_with_a_trace(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
+    """Move a deleted record back to EVICTING, although it has no copies."""
     return transitions.decided(g, k, State.EVICTING, reason=k.reason), c
 
 
-# ---- faulty rests
-
-
 def frees_what_is_held(g: Group, c: Copy, o: Copy, held: bool, k: Known) -> Copy | None:
+    """Start freeing the copies of an evicted group even if they are pinned."""
     return None if o.absent and not held else transitions.in_role(o, Role.FREEING)
 
 
 def drops_what_is_there(g: Group, c: Copy, o: Copy, held: bool, k: Known) -> Copy | None:
+    """Remove an evicted group's unpinned copies from the record without freeing their data."""
     return transitions.in_role(o, Role.RETIRING, k.now) if held else None
 
 
 def promotes_all(g: Group, c: Copy, o: Copy, held: bool, k: Known) -> Copy | None:
+    """Promote every replica to authoritative instead of only one."""
     return (
         transitions.in_role(o, Role.AUTHORITATIVE)
         if o.role is Role.REPLICA and k.promote != NO_COPY
         else o
     )
-
-
-# ---- the list
 
 
 def _without(name: str, check: str, breaks: str, view: str = "Any") -> Canary:

@@ -1,7 +1,7 @@
-"""Every contract as a function, made from the table when this module is imported.
+"""One function per contract, generated from the transition table when this module is imported.
 
-CrossHair reads conditions from the docstring in a function's source. So this module writes such a
-source, and keeps it where `inspect` looks for it. `python -m proofs.contracts` prints it.
+CrossHair reads conditions from the docstring in a function's source, so this module generates that
+source and registers it where `inspect` finds it. `python -m proofs.contracts` prints it.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ NAME: Final = f"<{__name__}>"
 
 
 def source(contract: Contract) -> str:
-    """A precondition, a postcondition, and the step between them."""
+    """Return the source of a contract's function: preconditions, postcondition and transition."""
     row, post = f'BY_NAME["{contract.row}"]', "holds("
     if contract.breaks:
         row, post = f"CANARIES[{contract.canary}].row", f'check("{contract.breaks}", '
@@ -44,7 +44,7 @@ def {contract.function}(v: {contract.view}) -> After:
 SOURCE: Final = "\n".join(map(source, contracts()))
 
 linecache.cache[NAME] = (len(SOURCE), None, SOURCE.splitlines(keepends=True), NAME)
-exec(compile(SOURCE, NAME, "exec"))  # noqa: S102  our own text, from our own table
+exec(compile(SOURCE, NAME, "exec"))  # noqa: S102  # source generated from pinfold's own table
 
 if __name__ == "__main__":
     sys.stdout.write(SOURCE)

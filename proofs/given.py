@@ -1,10 +1,9 @@
-"""What is known before a row: the invariants as a view shows them, what `Known` says of the list,
-and what the door has checked.
+"""The precondition of every contract: what may be assumed before a transition.
 
-`given` is the precondition of every contract. Of the record and of what is read off it, it may say
-only what is true of every record that the invariants allow: `tests/verify/test_proofs_view.py`
-compares it with real lists. `asked` is what the callers of
-`ledger.happen` make sure of, event by event.
+The assumptions are the invariants as a view shows them, the relation of `Facts` to the list of
+copies, and the guarantees that the callers of `ledger.try_transition` give for each event
+(`caller_guarantees`). An assumption about the record or its facts must hold for every record that
+the invariants allow. `tests/verify/test_proofs_view.py` checks this against real lists of copies.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ from proofs.view import (
 
 
 def in_store(state: State) -> bool:
-    """Does the authoritative copy lie in a remote store?"""
+    """Return whether, in this state, the authoritative copy is in a shared store."""
     return state in (State.REMOTE, State.MIGRATING_IN)
 
 
@@ -42,17 +41,17 @@ def can_be_read(role: int, absent: bool) -> bool:
 
 
 def is_spare(state: State, v: Base, s: Seen, role: int) -> bool:
-    """Is this a retiring copy that may go back (`rows.can_be_heir`)?"""
+    """Return whether a copy is RETIRING and could still be promoted to authoritative."""
     return every(role == RETIRING, no(s.absent), s.n >= v.created, state in READABLE)
 
 
 def stays(s: Seen) -> bool:
-    """Does an evict keep this copy in the list?"""
+    """Return whether a copy stays in the record after an eviction."""
     return some(no(s.absent), s.pins > 0)
 
 
 def given(row: Row, v: View) -> bool:
-    """Everything that is known before the row, but for its checks."""
+    """Return all assumptions before a transition, except its own preconditions."""
     common = every(group_is_sound(row.state, v), asked(row, v), facts_are_sound(row, v))
     if is_listed(row):
         common = every(common, copy_is_sound(row.state, v, v.c, role_before(row, v.c)))
@@ -61,11 +60,11 @@ def given(row: Row, v: View) -> bool:
     return every(common, named_are_sound(row, v))
 
 
-# ---- the record
-
-
 def group_is_sound(state: State, v: Base) -> bool:
-    """The group by itself. While a move lives its source is the authority, or both are lost."""
+    """Return whether the group's own fields satisfy the invariants.
+
+    During a move, the source is the authoritative copy, or both are lost.
+    """
     move = is_moving(state)
     return every(
         v.epoch >= 0,
@@ -87,9 +86,7 @@ def group_is_sound(state: State, v: Base) -> bool:
 
 
 def copy_is_sound(state: State, v: Base, s: Seen, role: int) -> bool:
-    """One listed copy: every invariant that speaks of a single copy, and what `Known` says of
-    it.
-    """
+    """Return whether a listed copy satisfies the per-copy invariants and agrees with `Facts`."""
     making = role == INCOMING
     authority = role == AUTHORITATIVE
     parts = [
@@ -119,11 +116,8 @@ def copy_is_sound(state: State, v: Base, s: Seen, role: int) -> bool:
     return every(*parts)
 
 
-# ---- what is read off a list
-
-
 def facts_are_sound(row: Row, v: Base) -> bool:
-    """What the numbers of a list say of each other, whoever else is in it."""
+    """Return whether the facts about a list of copies are consistent, whatever else it contains."""
     listed = is_listed(row)
     readable_c = can_be_read(role_before(row, v.c), v.c.absent) if listed else False
     authority, promote, target = names(row, v)
@@ -161,7 +155,7 @@ def facts_are_sound(row: Row, v: Base) -> bool:
 
 
 def other_is_sound(row: Row, v: Any) -> bool:
-    """`o` is in the list: what the invariants and `Known` say of it."""
+    """Return whether the arbitrary other copy satisfies the invariants and agrees with `Facts`."""
     o = v.o
     listed = is_listed(row)
     authority, promote, target = names(row, v)
@@ -199,7 +193,7 @@ def other_is_sound(row: Row, v: Any) -> bool:
 
 
 def named_are_sound(row: Row, v: Named) -> bool:
-    """The copies that `Known` names, where they are others than `c`."""
+    """Return whether the copies that `Facts` names, other than the affected copy, are valid."""
     authority, promote, target = names(row, v)
     state = row.state
     return every(
@@ -221,23 +215,20 @@ def named_are_sound(row: Row, v: Named) -> bool:
     )
 
 
-# ---- what the door has checked
-
-
 def asked(row: Row, v: Base) -> bool:
-    """What callers of `ledger.happen` make sure of before they let an event happen."""
+    """Return the conditions that callers of `ledger.try_transition` ensure before each event."""
     on, c = row.on, v.c
     role = role_before(row, c)
     parts = [v.now >= 0, role >= INCOMING, role <= FREEING]
     if on in (On.CREATE, On.MOVE, On.REPLICATE):
         parts += [c.n == v.revision, no(c.absent), c.pins == 0]
     if on is On.CREATE:
-        parts.append(no(c.store))  # a writer writes at a node
+        parts.append(no(c.store))  # a client always writes to a node
     if on is On.SEALED:
-        parts.append(v.told != 0)  # `reconcile._sealed` refuses a report without a manifest hash
+        parts.append(v.told != 0)  # `reconcile.py` refuses a seal without a manifest hash
     if on in (On.COPY_DONE, On.ENDED):
         parts.append(c.role == INCOMING)
-        # `find`.
+        # The table looks up an incoming copy that is not the target under the role REPLICA.
         parts.append(
             c.n == v.target
             if row.role is not None and int(row.role) == INCOMING
@@ -249,7 +240,7 @@ def asked(row: Row, v: Base) -> bool:
     if on is On.GONE:
         parts.append(v.gone)
     if on is On.LAPSE:
-        parts += [no(c.absent), no(c.store)]  # `membership._lapse_copy`: the copies at a node
+        parts += [no(c.absent), no(c.store)]  # lease expiry affects only present copies on nodes
     if on is On.DELETE:
         parts.append(v.version >= 1)  # a record without a change was never stored
     return every(*parts)

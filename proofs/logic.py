@@ -1,9 +1,9 @@
-"""And, or, not, implies: without a branch.
+"""Branch-free Boolean operators for symbolic execution.
 
-`a and b` asks for the truth of `a`, and an engine that runs all paths then runs two. `a & b` of two
-truth values is one value, symbolic or plain, so a whole condition is one question. Constants, which
-a row fixes, are folded here and not asked at all. They are recognised by `id`, because `a is True`
-is a question too when `a` is symbolic.
+`a and b` evaluates the truth of `a`, which forks a symbolic executor's path. `a & b` yields a
+single value, symbolic or concrete, so a whole condition needs one solver query. Constants that a
+transition fixes are folded here without a query. They are recognized by `id`, because `a is True`
+also forks when `a` is symbolic.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ _FALSE: Final = id(False)
 
 
 def no(a: bool) -> bool:
-    """Not `a`."""
+    """Return `not a`, without branching on a symbolic value."""
     if id(a) == _TRUE:
         return False
     if id(a) == _FALSE:
@@ -24,7 +24,7 @@ def no(a: bool) -> bool:
 
 
 def implies(a: bool, b: bool) -> bool:
-    """`b`, if `a`."""
+    """Return `not a or b`, without branching on a symbolic value."""
     if id(a) == _TRUE:
         return b
     if id(a) == _FALSE or id(b) == _TRUE:
@@ -35,7 +35,7 @@ def implies(a: bool, b: bool) -> bool:
 
 
 def every(*parts: bool) -> bool:
-    """All of them."""
+    """Return the conjunction of `parts`, without branching on a symbolic value."""
     whole = True
     for part in parts:
         if id(part) == _FALSE:
@@ -46,7 +46,7 @@ def every(*parts: bool) -> bool:
 
 
 def some(*parts: bool) -> bool:
-    """At least one of them."""
+    """Return the disjunction of `parts`, without branching on a symbolic value."""
     whole = False
     for part in parts:
         if id(part) == _TRUE:
@@ -57,7 +57,7 @@ def some(*parts: bool) -> bool:
 
 
 def one_of(*parts: bool) -> bool:
-    """At most one of them."""
+    """Return whether at most one of `parts` is true, without branching on a symbolic value."""
     clear = []
     for i, first in enumerate(parts):
         clear += [no(every(first, second)) for second in parts[i + 1 :]]

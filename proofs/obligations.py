@@ -1,10 +1,11 @@
-"""The list of what has to be proved: each row of the table x each record-level invariant
-(`python -m proofs.obligations`).
+"""The proof obligations: each pair of a transition and a record-level invariant.
 
-A contract is one function with a precondition and a postcondition. A row has two: `any` (every
-copy) and `named` (what must exist). The postcondition is the conjunction of all invariants that the
-view can show, so that one search over all paths settles them together; an obligation
-`(row, invariant)` is confirmed if both contracts of its row are.
+`python -m proofs.obligations` lists them.
+
+A contract is a function with a precondition and a postcondition. Each transition has two: `any`
+(properties of every copy) and `named` (copies that must exist). The postcondition is the
+conjunction of all invariants that the view can express, so one search over all paths decides them
+together. An obligation is confirmed if both contracts of its transition are.
 """
 
 from __future__ import annotations
@@ -20,14 +21,12 @@ from proofs.canaries import CANARIES, Canary
 from proofs.properties import IDS
 
 COVERED_ELSEWHERE: Final[dict[tuple[str, str], str]] = {}
-"""`(row, invariant)` -> the explorer bound that covers it, for those that no proof settles. There
-are none.
-"""
+"""Unproved obligations, each with the model-checking bound that covers it. There are none."""
 
 
 @define(frozen=True)
 class Obligation:
-    """`invariant` holds after `row`, if all of them held before."""
+    """The claim that `invariant` holds after `transition` if all invariants held before it."""
 
     row: str
     invariant: str
@@ -35,9 +34,9 @@ class Obligation:
 
 @define(frozen=True)
 class Contract:
-    """One function of `proofs/contracts.py`.
+    """The description of one generated function in `proofs/contracts.py`.
 
-    `breaks` is "" for a proof; for a canary the invariant that must be refuted.
+    `breaks` is "" for a proof. For a canary, it is the invariant that must be refuted.
     """
 
     function: str
@@ -45,16 +44,16 @@ class Contract:
     view: str
     breaks: str = ""
     canary: int = -1
-    """Its place in `CANARIES`."""
+    """The canary's index in `CANARIES`, or -1 for a proof."""
 
 
 def applies(row: Row, invariant: str) -> bool:
-    """LIVE-1 speaks of EVICTING alone; everything else of every row."""
+    """Return whether an invariant applies: LIVE-1 only to transitions that can end in EVICTING."""
     return invariant != "LIVE-1" or State.EVICTING in row.to
 
 
 def obligations() -> tuple[Obligation, ...]:
-    """All of them, in the table's order."""
+    """Return all obligations, in the order of the transition table."""
     return tuple(
         Obligation(row.name, invariant)
         for row in ROWS
@@ -68,7 +67,7 @@ def function_of(name: str, view: str) -> str:
 
 
 def contracts() -> tuple[Contract, ...]:
-    """The proofs and the canaries."""
+    """Return the contracts of all proofs, followed by those of the canaries."""
     proofs = [
         Contract(function_of(row.name, view), row.name, view)
         for row in ROWS
@@ -89,8 +88,8 @@ def main(arguments: list[str]) -> int:
     for one in obligations():
         print(f"{one.row:40} {one.invariant}")
     print(
-        f"{len(obligations())} obligations: {len(ROWS)} rows x {len(IDS)} invariants, where they "
-        "apply"
+        f"{len(obligations())} obligations: {len(ROWS)} transitions x {len(IDS)} invariants, "
+        "where they apply"
     )
     return 0
 

@@ -1,10 +1,10 @@
-"""What must be true after a row: the record-level invariants of `specs/invariants.md`, one function
-each.
+"""The postconditions: the record-level invariants of `specs/invariants.md`, one function each.
 
-Each takes `(row, view, after)`. Those in `ANY` speak of every copy, by `c` and one arbitrary `o`;
-those in `NAMED` of what must exist, by `c` and the copies that `Known` names. Together, for each
-id, they say what the directory's invariants check on a whole record (`one_authority`, `live_move`,
-...) and on two states of it (`check_progress`), and what one step may do.
+Each function takes `(transition, view, after)`. Those in `UNIVERSAL` hold for every copy,
+represented by the affected copy and one arbitrary other. Those in `EXISTENTIAL` require a copy to
+exist, among the affected copy and the copies that `Facts` names. For each invariant ID, they
+together state what the directory's runtime checks assert of a whole record and of two successive
+states, and what a single step may do.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ ORDER: Final = {
     (RETIRING, AUTHORITATIVE),
     (RETIRING, FREEING),
 }
-"""Roles a copy may change to: RETIRING may go back, FREEING is final."""
+"""The legal changes of a copy's role. RETIRING is reversible, and FREEING is final."""
 
 
 def _is(end: End, role: int) -> bool:
@@ -62,7 +62,10 @@ def _read(end: End) -> bool:
 
 
 def _both(row: Row, v: View, after: After) -> tuple[tuple[Seen, int, bool, End], ...]:
-    """`(before, its role, was it in the list, after)` of the copy concerned (if any) and of `o`."""
+    """Return `(before, role before, whether it was listed, after)` for each copy in the view.
+
+    These are the affected copy, if the event has one, and the arbitrary other copy.
+    """
     assert isinstance(v, Any)
     other = (v.o, v.o.role, v.others >= 1, after.others[0])
     if row.on in NOBODY:
@@ -70,22 +73,20 @@ def _both(row: Row, v: View, after: After) -> tuple[tuple[Seen, int, bool, End],
     return (v.c, role_before(row, v.c), is_listed(row), after.c), other
 
 
-# ---- every copy
-
-
 def ends_where_the_table_says(row: Row, v: View, after: After) -> bool:
-    """TABLE: a row ends in one of its states."""
+    """TABLE: a transition ends in one of its declared target states."""
     return after.g.state in row.to
 
 
 def founds(row: Row) -> bool:
-    """Does the row give the group another content than it had, which somebody has sealed before?"""
+    """Return whether the transition gives the group the content of a found, sealed copy."""
     return row.on is On.FOUND and row.role is Role.AUTHORITATIVE
 
 
 def readable_is_sealed(row: Row, v: View, after: After) -> bool:
-    """COPY-1: a readable group has the manifest hash of its content, which only sealing gives it,
-    and a readable copy is of a readable group.
+    """COPY-1: a readable group has its content's manifest hash, which only sealing sets.
+
+    A readable copy belongs to a readable group.
     """
     g = after.g
     readable = g.state in READABLE
@@ -98,8 +99,10 @@ def readable_is_sealed(row: Row, v: View, after: After) -> bool:
 
 
 def authority_where_it_may_be(row: Row, v: View, after: After) -> bool:
-    """COPY-2: only a readable state has authoritative copies and replicas; it says at what kind of
-    place the authority is. Of the other copies, only those that `Known` names become authoritative.
+    """COPY-2: only a readable group has an authoritative copy or replicas.
+
+    The group's state tells whether the authoritative copy is on a node or in a shared store. Of the
+    other copies, only those that `Facts` names can become authoritative.
     """
     assert isinstance(v, Any)
     state = after.g.state
@@ -116,9 +119,9 @@ def authority_where_it_may_be(row: Row, v: View, after: After) -> bool:
 
 
 def ids_stay(row: Row, v: View, after: After) -> bool:
-    """COPY-3: a copy keeps its id, roles change in their order, and FREEING is final.
+    """COPY-3: a copy keeps its ID, and its role follows `ROLE_CHANGES`. FREEING is final.
 
-    A new copy begins INCOMING.
+    A new copy starts as INCOMING.
     """
     parts = []
     for seen, role, _, end in _both(row, v, after):
@@ -130,9 +133,7 @@ def ids_stay(row: Row, v: View, after: After) -> bool:
 
 
 def one_owner_per_epoch(row: Row, v: View, after: After) -> bool:
-    """OWN-1: within an epoch neither the state nor who is authoritative changes, nor the
-    incarnation that owns.
-    """
+    """OWN-1: the state, the authoritative copy and its incarnation are fixed within an epoch."""
     parts = [after.g.state is row.state]
     for seen, role, listed, end in _both(row, v, after):
         was = every(listed, role == AUTHORITATIVE)
@@ -141,8 +142,9 @@ def one_owner_per_epoch(row: Row, v: View, after: After) -> bool:
 
 
 def numbers_rise(row: Row, v: View, after: After) -> bool:
-    """EPOCH-1: epoch and version never go back, an epoch is a revision that has been, and a change
-    has a new version.
+    """EPOCH-1: epoch and version never decrease, and every change increases the version.
+
+    The epoch never exceeds the current revision.
     """
     same = row.on in (On.PIN, On.REF, On.DELETE)
     g = after.g
@@ -156,10 +158,11 @@ def numbers_rise(row: Row, v: View, after: After) -> bool:
 
 
 def move_is_live(row: Row, v: View, after: After) -> bool:
-    """MOVE-1: a record has a target or a source only in the states for it.
+    """MOVE-1: a record has a target or a source only during a write or a move.
 
-    No copy is made of a group that is going, and an EVICTED one has no copies. A writer's copy is
-    alone, at a node. No loss is said while an intact copy is there.
+    A group that is being evicted has no incoming copy, and an EVICTED group has no copies. During a
+    write, the writer's copy is the only incoming one and is on a node. A group is not declared lost
+    while an intact copy exists.
     """
     g = after.g
     state = g.state
@@ -193,10 +196,10 @@ def move_is_live(row: Row, v: View, after: After) -> bool:
 
 
 def absent_keeps_bytes(row: Row, v: View, after: After) -> bool:
-    """MOVE-2: only copies that keep bytes, at a node, can be absent.
+    """MOVE-2: only a copy that has complete data on a node can be absent.
 
-    Only an evict makes an authoritative copy FREEING: the source of a finished move retires first,
-    and stays while nothing can be read.
+    Only an eviction makes an authoritative copy FREEING. The source of a completed move retires
+    first, and is kept while no other copy is readable.
     """
     parts = []
     for seen, role, listed, end in _both(row, v, after):
@@ -215,8 +218,9 @@ def absent_keeps_bytes(row: Row, v: View, after: After) -> bool:
 
 
 def held_is_not_freed(row: Row, v: View, after: After) -> bool:
-    """USE-1: a copy that keeps bytes and has a hold neither becomes FREEING nor leaves, unless it
-    is lost; a copy that is FREEING has none.
+    """USE-1: a pinned copy with data is neither freed nor removed, unless it is lost.
+
+    A FREEING copy has no pins.
     """
     parts = []
     for i, (seen, role, listed, end) in enumerate(_both(row, v, after)):
@@ -232,8 +236,9 @@ def held_is_not_freed(row: Row, v: View, after: After) -> bool:
 
 
 def holds_are_kept(row: Row, v: View, after: After) -> bool:
-    """HOLD-1: a group that is over can't be waited out; a copy that is being made has no hold but
-    its writer's; a hold that is taken counts.
+    """HOLD-1: a new pin is counted, and only the writer can hold an incoming copy.
+
+    An EVICTING or EVICTED group has no deferred eviction.
     """
     state = after.g.state
     parts = [implies(after.g.leaving, state not in (State.EVICTING, State.EVICTED))]
@@ -245,9 +250,10 @@ def holds_are_kept(row: Row, v: View, after: After) -> bool:
 
 
 def bytes_are_of_this_creation(row: Row, v: View, after: After) -> bool:
-    """BYTES-1: a copy that is readable, or may become so, was reserved by the last `Create` or
-    after it: older copies have other bytes. Only `Create` changes `created`, and a newer content
-    that is found.
+    """BYTES-1: a copy that is or can become readable was reserved by or after the last `Create`.
+
+    Older copies hold different data. `created` changes only on `Create`, or when newer content is
+    found.
     """
     g = after.g
     created = v.revision if row.on is On.CREATE else v.newest + 1 if founds(row) else v.created
@@ -260,10 +266,10 @@ def bytes_are_of_this_creation(row: Row, v: View, after: After) -> bool:
 
 
 def space_is_kept(row: Row, v: View, after: After) -> bool:
-    """CAP-1: a copy keeps its place and size.
+    """CAP-1: a copy keeps its location and size, and leaves the record only when that is safe.
 
-    The copy concerned leaves the list only when it is gone, given up as gone, or due while absent.
-    Another copy leaves it only when an evict drops it, absent and held by nobody.
+    The affected copy is removed only if it is gone, is aborted as gone, or times out while absent.
+    Another copy is removed only by an eviction, and only if it is absent and unpinned.
     """
     assert isinstance(v, Any)
     parts = [
@@ -281,7 +287,7 @@ def space_is_kept(row: Row, v: View, after: After) -> bool:
 
 
 def evicting_has_something_to_wait_for(row: Row, v: View, after: After) -> bool:
-    """LIVE-1: EVICTING ends with the last copy, so there is one: `c`, or an `o` that stays."""
+    """LIVE-1: an EVICTING group has at least one copy, whose removal will end the eviction."""
     assert isinstance(v, Any)
     if after.g.state is not State.EVICTING:
         return True
@@ -293,12 +299,10 @@ def evicting_has_something_to_wait_for(row: Row, v: View, after: After) -> bool:
     )
 
 
-# ---- what must exist
-
-
 def exactly_one_authority(row: Row, v: View, after: After) -> bool:
-    """COPY-2: exactly one authoritative copy where the state says so: readable, and not carried by
-    a move without its source.
+    """COPY-2: a readable group has exactly one authoritative copy, and any other group has none.
+
+    The exception is a move that continues after losing its source, which has none.
     """
     ends = [_is(end, AUTHORITATIVE) for end in (after.c, *after.others)]
     state = after.g.state
@@ -307,8 +311,9 @@ def exactly_one_authority(row: Row, v: View, after: After) -> bool:
 
 
 def move_names_its_copies(row: Row, v: View, after: After) -> bool:
-    """MOVE-1: target and source are in the list, in their roles; a move that ends without success
-    leaves the record as it was before, or promotes, or says the loss.
+    """MOVE-1: a move's target and source are in the record, with their proper roles.
+
+    An aborted move restores the previous state, promotes another copy, or declares the group lost.
     """
     assert isinstance(v, Named)
     g = after.g
@@ -344,9 +349,7 @@ def move_names_its_copies(row: Row, v: View, after: After) -> bool:
 
 
 def last_readable_is_kept(row: Row, v: View, after: After) -> bool:
-    """HOLD-1: while somebody refers to the group, no step but a loss gives the last readable copy
-    up.
-    """
+    """HOLD-1: while a group has a ref, only a loss can remove its last readable copy."""
     assert isinstance(v, Named)
     if row.on in (On.GONE, On.LAPSE):
         return True
@@ -358,8 +361,6 @@ def last_readable_is_kept(row: Row, v: View, after: After) -> bool:
         every(v.refs > 0, some(*was)), some(*[_read(end) for end in (after.c, *after.others)])
     )
 
-
-# ---- the list
 
 ANY: Final[dict[str, Property]] = {
     "TABLE": ends_where_the_table_says,
@@ -376,31 +377,32 @@ ANY: Final[dict[str, Property]] = {
     "CAP-1": space_is_kept,
     "LIVE-1": evicting_has_something_to_wait_for,
 }
-"""By id: what holds of every copy."""
+"""By invariant ID, the properties that must hold for every copy."""
 
 NAMED: Final[dict[str, Property]] = {
     "COPY-2": exactly_one_authority,
     "MOVE-1": move_names_its_copies,
     "HOLD-1": last_readable_is_kept,
 }
-"""By id: what exists."""
+"""By invariant ID, the properties that require a certain copy to exist."""
 
 
 IDS: Final = tuple(ANY)
-"""Every id, in the order of `ANY`; those of `NAMED` are among them."""
+"""All invariant IDs, in the order of `UNIVERSAL`. They include those of `EXISTENTIAL`."""
 
 ONLY: list[str] = []
-"""While not empty: the ids to look at. A contract that is not confirmed is run again id by id, so
-that a failure has a name.
+"""The invariant IDs to check, or empty for all.
+
+An unconfirmed contract is rerun for one ID at a time, to identify the failing invariant.
 """
 
 
 def check(invariant: str, row: Row, v: View, after: After) -> bool:
-    """What this view can show of one invariant."""
+    """Return whether one invariant holds, as far as this view can express it."""
     found = (ANY if isinstance(v, Any) else NAMED).get(invariant)
     return True if found is None else found(row, v, after)
 
 
 def holds(row: Row, v: View, after: After) -> bool:
-    """All of them: the postcondition of every contract."""
+    """Return whether all selected invariants hold. This is the postcondition of every proof."""
     return every(*[check(invariant, row, v, after) for invariant in ONLY or IDS])

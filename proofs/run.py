@@ -1,12 +1,17 @@
-"""Let CrossHair settle every contract: `make prove`, or `python -m proofs.run`.
+"""The proof runner (`make prove`), which checks every contract with CrossHair.
 
     python -m proofs.run [--json] [--jobs N] [--only EXPRESSION] [--timeout SECONDS]
 
-An obligation counts only if CrossHair answers "Confirmed over all paths." for both contracts of its
-row, and nothing else. A contract that it does not confirm is run again invariant by invariant, so
-that each obligation that is refuted or resists has a name. Exit codes: 0 all is well; 1 an
-obligation is refuted, a canary survives, fewer than 95 % are confirmed, or one that resists has no
-explorer bound in `obligations.COVERED_ELSEWHERE`; 2 wrong usage, or CrossHair is not installed.
+An obligation is confirmed only if CrossHair's sole message for both contracts of its transition is
+"Confirmed over all paths." An unconfirmed contract is rerun for one invariant at a time, to
+identify each obligation that is refuted or undecided ("resisted").
+
+Exit codes:
+
+- 0: passed.
+- 1: an obligation is refuted, a canary survives, fewer than 95% are confirmed, or an undecided
+  obligation has no model-checking bound in `obligations.COVERED_ELSEWHERE`.
+- 2: wrong usage, or CrossHair is not installed.
 """
 
 from __future__ import annotations
@@ -31,18 +36,19 @@ from proofs.obligations import COVERED_ELSEWHERE, Contract, applies, contracts, 
 CONFIRMED: Final = "Confirmed over all paths."
 ENOUGH: Final = 0.95
 TIMEOUT_S: Final = 120.0
-"""Processor seconds for one contract; the slowest takes a tenth of it."""
+"""The CPU time limit of one contract. The slowest contract needs a tenth of it."""
 SLOW: Final = ("ADOPT", "COPY_DONE/INCOMING", "EVICT", "GONE/AUTHORITATIVE", "ENDED/INCOMING")
-"""Rows that change other copies have the most paths. They go first, so that both cores end
-together.
+"""Transitions that change other copies, and so have the most paths.
+
+They run first, so that the worker processes finish at about the same time.
 """
 
 
 @define(frozen=True)
 class Settled:
-    """What CrossHair said of one contract, or of one invariant of it.
+    """CrossHair's result for one contract, or for one of its invariants.
 
-    `verdict`: "confirmed", "refuted" or "resisted".
+    `verdict` is "confirmed", "refuted" or "resisted" (undecided).
     """
 
     contract: Contract
@@ -54,7 +60,7 @@ class Settled:
 
 
 def analyse(contract: Contract, invariant: str = "", timeout_s: float = TIMEOUT_S) -> Settled:
-    """One contract; with `invariant`, only that one of its conjunction."""
+    """Run CrossHair on one contract, restricted to `invariant` unless that is ""."""
     from crosshair.core_and_libs import MessageType, analyze_function
     from crosshair.options import AnalysisKind, AnalysisOptionSet
 
@@ -83,14 +89,14 @@ def analyse(contract: Contract, invariant: str = "", timeout_s: float = TIMEOUT_
     elif any(message.state is MessageType.POST_FAIL for message in messages):
         verdict = "refuted"
     else:
-        verdict = "resisted"  # no end in time, an exception, or a precondition that nothing meets
+        verdict = "resisted"  # a timeout, an exception, or an unsatisfiable precondition
     return Settled(
         contract, invariant, verdict, said, stats["num_paths"], time.process_time() - begun
     )
 
 
 def settle(contract: Contract, timeout_s: float = TIMEOUT_S) -> list[Settled]:
-    """The contract; and where a proof is not confirmed, each of its invariants alone."""
+    """Analyze a contract, and then each invariant separately if its proof is unconfirmed."""
     whole = analyse(contract, "", timeout_s)
     if contract.breaks or whole.verdict == "confirmed":
         return [whole]
@@ -100,7 +106,7 @@ def settle(contract: Contract, timeout_s: float = TIMEOUT_S) -> list[Settled]:
 
 
 def settle_all(chosen: Iterable[Contract], jobs: int, timeout_s: float) -> Iterator[list[Settled]]:
-    """Each contract's results, as they come."""
+    """Yield the results of each contract, in order of completion."""
     slow_first = sorted(
         chosen, key=lambda one: not any(word in one.row for word in SLOW) or bool(one.breaks)
     )
@@ -115,13 +121,12 @@ def settle_all(chosen: Iterable[Contract], jobs: int, timeout_s: float) -> Itera
             yield future.result()
 
 
-# ---- the verdict
-
-
 @define
 class Verdict:
-    """`resisted` and `refuted` name obligations, `survived` canaries; `uncovered` those that resist
-    and have no bound.
+    """The totals of a proof run.
+
+    `refuted` and `resisted` (undecided) are keyed by obligation, and `survived` by canary.
+    `uncovered` lists the unconfirmed obligations that have no model-checking bound.
     """
 
     obligations: int
@@ -136,17 +141,20 @@ class Verdict:
     processor_seconds: float
     seconds: float
     states: dict[str, float]
-    """Processor seconds for the rows of each state."""
+    """The CPU seconds spent on the transitions of each group state."""
 
     @property
     def well(self) -> bool:
-        """Is there nothing to complain of?"""
+        """Whether the run passed.
+
+        Enough obligations must be confirmed, none refuted or uncovered, and every canary refuted.
+        """
         enough = self.confirmed >= ENOUGH * self.obligations
         return enough and not self.refuted and not self.survived and not self.uncovered
 
 
 def judge(results: list[list[Settled]], seconds: float, rows: set[str]) -> Verdict:
-    """Add the results up. `rows`: those whose contracts were run."""
+    """Sum the results. `transitions` names the transitions whose contracts were run."""
     wanted = [one for one in obligations() if one.row in rows]
     bad: dict[tuple[str, str], Settled] = {}
     survived: dict[str, str] = {}
@@ -193,7 +201,7 @@ def judge(results: list[list[Settled]], seconds: float, rows: set[str]) -> Verdi
 
 
 def lines(verdict: Verdict) -> Iterator[str]:
-    """The verdict for people."""
+    """Yield the report as human-readable lines."""
     for name, said in verdict.refuted.items():
         yield f"REFUTED   {name}\n          {said}"
     for name, said in verdict.resisted.items():
@@ -215,12 +223,12 @@ def lines(verdict: Verdict) -> Iterator[str]:
 
 def main(arguments: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(
-        prog="proofs.run", description="Prove the rows of the table with CrossHair."
+        prog="proofs.run", description="Prove the transitions of the table with CrossHair."
     )
     parser.add_argument("--json", action="store_true", help="print the verdict as one JSON object")
     parser.add_argument("--jobs", type=int, default=2, help="processes (default 2)")
     parser.add_argument(
-        "--only", default="", help="contracts whose name has this (a regular expression)"
+        "--only", default="", help="run only contracts whose name matches this regular expression"
     )
     parser.add_argument(
         "--timeout",

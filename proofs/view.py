@@ -1,17 +1,19 @@
-"""What a row can touch, as a fixed number of numbers: the group, the copy concerned, and others
-that stand for all the rest.
+"""Views: fixed-size abstractions of a record with any number of copies, for symbolic execution.
 
-A record has a list of copies of any length. A row sees none of it: it gets the group `g`, the copy
-concerned `c`, and the numbers `k` that `ledger.read_off` has read off the list; then `rest` is
-asked about each other copy `o`. So what is true after a row for *every* copy is true if it is true
-for `c` and for one `o` of which nothing is known but what the invariants and `Known` say (`Any`);
-and where something has to *exist* after a row, it is `c` or one of the copies that `Known` names:
-the authoritative copy `a`, the copy to promote `p`, the target `t` (`Named`).
-`tests/verify/test_proofs_view.py` checks against real lists and the
-real `ledger` that the two views say what the lists say.
+A transition never sees the list of copies. It receives the group, the affected copy, and the
+`Facts` that `ledger.gather_facts` derives from the list. Its `others` rule is then applied to each
+other copy. So two views suffice:
 
-Numbers are unbounded. What rows only pass on (spec, node, tier, reason, cause, writer, request) is
-a constant here; the same tests read the source of the rows to see that they look into nothing else.
+- `Any`: a property holds for *every* copy if it holds for the affected copy and for one other copy,
+  which is constrained only by the invariants and `Facts`.
+- `Named`: a copy that must *exist* afterward is the affected copy or one that `Facts` names: the
+  authoritative copy, the copy to promote, or the target.
+
+`tests/verify/test_proofs_view.py` checks both views against real lists and the real `ledger`.
+
+Integers are unbounded. Fields that transitions only pass through (spec, node, tier, reason, cause,
+writer, request) are constants here, and the same tests inspect the transitions' source to confirm
+that none branches on them.
 """
 
 from __future__ import annotations
@@ -27,19 +29,20 @@ from pinfold.core.directory.state import Copy, Group
 from pinfold.core.ids import Cause, CopyId, GroupId, NodeName, Reason, Role, SessionId, State, Tier
 
 NONE = -1
-"""The number of `NO_COPY`."""
+"""The integer that represents `NO_COPY`."""
 
 INCOMING, AUTHORITATIVE, REPLICA, RETIRING, FREEING = (int(role) for role in Role)
 ROLES = tuple(Role)
 
 NEW = (On.CREATE, On.MOVE, On.REPLICATE)
-"""Events whose copy concerned is made by the step: INCOMING, under the step's revision, not in the
-list yet. One that is FOUND is not in the list yet, either, but older.
+"""Events that create the affected copy: it is INCOMING, has the step's revision, and is unlisted.
+
+The copy of a FOUND event is not yet listed either, but is older.
 """
 NOBODY = (On.REF, On.LEAVE, On.EVICT, On.DELETE)
-"""Events without a copy concerned: `c` is `NOWHERE`."""
+"""Events that have no affected copy. The transition receives `NOWHERE` instead."""
 UNREAD = (On.PIN, On.SEALED)
-"""Events for which the door reads no list: of `Known` only those that it names are known."""
+"""Events for which the ledger does not scan the list of copies, so most `Facts` have defaults."""
 
 
 NEEDED = frozenset(
@@ -55,17 +58,19 @@ NEEDED = frozenset(
         "unreferenced",
     )
 )
-"""The checks that the invariants of a record need: for each, a canary shows that a proof fails
-without it. No proof asks the others. Those keep what a caller was promised (an epoch, a policy, a
-pause, a pin that forbids a move or evict), room or bytes (`matches_manifest`), or repeat what the
-row's look-up and the callers of `ledger.happen` have made sure of.
+"""The preconditions that the record invariants depend on. The proofs assume no others.
+
+For each, a canary shows that a proof fails without it. The other preconditions protect a guarantee
+to the caller (an epoch, a policy, a backoff, a pin that forbids a move or eviction), capacity or
+data (`matches_manifest`), or repeat what the table lookup and the callers of
+`ledger.try_transition` already ensure.
 """
 
 
 class Id(CopyId):
-    """A copy id as a number.
+    """A copy ID that compares by its revision alone.
 
-    A directory gives one copy id per revision, so ids are told apart by it (and `NO_COPY` by -1).
+    A directory issues one copy ID per revision, so the revision identifies it. `NO_COPY` has -1.
     """
 
     __slots__ = ()
@@ -80,10 +85,10 @@ class Id(CopyId):
 
 @define
 class Seen:
-    """One copy.
+    """One copy before the transition.
 
-    `n` is the number of its id, `pins` its live pins; `role` is a number so that it need not be
-    known at once.
+    `id` is the revision of its ID, and `pins` counts its live pins. `role` is an integer so that it
+    can stay symbolic.
     """
 
     n: int
@@ -98,11 +103,11 @@ class Seen:
 
 @define
 class Base:
-    """The group, what is known and the copy concerned.
+    """The part common to both views: the group, the facts and the affected copy.
 
-    `others` counts the other copies in the list, `stay` those of them that an evict keeps in it;
-    the rest is named as in `state.py` and `rows.py` of `core/directory`. `manifest` and `told` (the
-    one that a report brings) are 0 for none. `spare`: the copy to promote is a RETIRING one.
+    `others` counts the other copies in the list, and `stay` those that remain after an eviction.
+    `manifest` and `reported_manifest` (from a node's report) are 0 if there is none. `spare` means
+    that the copy to promote is RETIRING. The other fields are named as in `Group` and `Facts`.
     """
 
     epoch: int
@@ -142,15 +147,17 @@ class Base:
 
 @define
 class Any(Base):
-    """One other copy of which nothing else is known. It is there if `others` >= 1."""
+    """A view with one arbitrary other copy, which exists only if `others` >= 1."""
 
     o: Seen
 
 
 @define
 class Named(Base):
-    """The copies that `Known` names: the authority, the copy to promote, the target. Each is there
-    if `Known` names one and it is not `c`."""
+    """A view with the authoritative copy, the copy to promote and the target.
+
+    Each exists only if `Facts` names it and it is not the affected copy.
+    """
 
     a: Seen
     p: Seen
@@ -162,7 +169,7 @@ View = Any | Named
 
 @define
 class End:
-    """One copy after the row: `listed` tells whether it still (or now) is in the list."""
+    """One copy after the transition. `listed` tells whether the record then contains it."""
 
     n: int
     role: int
@@ -176,7 +183,10 @@ class End:
 
 @define
 class After:
-    """The record after the row. `others` are the ends of `o`, or of `a`, `p` and `t`."""
+    """The record after the transition.
+
+    `others` holds the arbitrary copy of an `Any` view, or the three copies of a `Named` view.
+    """
 
     g: Group
     c: End
@@ -184,13 +194,14 @@ class After:
 
 
 def is_listed(row: Row) -> bool:
-    """Is the copy concerned in the list before the row?"""
+    """Return whether the record contains the affected copy before the transition."""
     return row.on not in NEW and row.on not in NOBODY and row.on is not On.FOUND
 
 
 def role_before(row: Row, c: Seen) -> int:
-    """The role of the copy concerned as far as the row fixes it: `find` looks the target's rivals
-    up under REPLICA.
+    """Return the affected copy's role, as a constant if the transition determines it.
+
+    The table lists an incoming copy that is not the target under REPLICA, but its role is INCOMING.
     """
     if row.on in NEW or row.on in (On.COPY_DONE, On.ENDED):
         return INCOMING
@@ -198,14 +209,11 @@ def role_before(row: Row, c: Seen) -> int:
 
 
 def role_named(number: int) -> Role:
-    """The role of this number (one path for each that is possible)."""
+    """Convert an integer to its `Role`, which forks one symbolic path per possible role."""
     for role in ROLES[:-1]:
         if number == role:
             return role
     return ROLES[-1]
-
-
-# ---- the arguments of a row, made from a view
 
 
 def group_of(row: Row, v: View) -> Group:
@@ -243,14 +251,14 @@ def copy_of(s: Seen, role: Role) -> Copy:
 
 
 def subject_of(row: Row, v: View) -> Copy:
-    """The copy concerned."""
+    """Build the affected copy, or return `NOWHERE` if the event has none."""
     if row.on in NOBODY:
         return NOWHERE
     return copy_of(v.c, role_named(role_before(row, v.c)))
 
 
 def told_to(row: Row, v: View) -> Known:
-    """What the door tells the row. A row of `UNREAD` is told nothing of the list."""
+    """Build the `Facts` for a transition. Events in `NO_SCAN_EVENTS` get none about the list."""
     told = cast(bytes, v.told)
     if row.on in UNREAD:
         return Known(v.revision, v.now, manifest=told)
@@ -282,18 +290,13 @@ def told_to(row: Row, v: View) -> Known:
 
 
 def allowed(row: Row, v: View) -> bool:
-    """Whether those checks of the row that invariants need (`NEEDED`) say yes."""
+    """Return whether the transition's preconditions that are in `REQUIRED_PRECONDITIONS` pass."""
     g, c, k = group_of(row, v), subject_of(row, v), told_to(row, v)
     return all(check.says(g, c, k) for check in row.checks if check.name in NEEDED)
 
 
-# ---- the step
-
-
 def step(row: Row, v: View) -> After:
-    """The row's body and rest, as `ledger.change` calls them, and the copies as `ledger` lists them
-    afterwards.
-    """
+    """Apply a transition's body and `others` rule as the ledger does, and return the new record."""
     g, c, k = group_of(row, v), subject_of(row, v), told_to(row, v)
     after, subject = row.body(g, c, k)
     takes = 1 if row.on in (On.PIN, On.CREATE) else 0
@@ -313,7 +316,7 @@ def step(row: Row, v: View) -> After:
 
 
 def names(row: Row, v: Base) -> tuple[bool, bool, bool]:
-    """Are the authority, the copy to promote and the target other copies than `c`?"""
+    """Return whether the authority, the copy to promote and the target exist as other copies."""
     if is_listed(row):
         return (
             (v.authority >= 0) & (v.authority != v.c.n),
@@ -340,8 +343,9 @@ def _other(row: Row, g: Group, c: Copy, s: Seen, role: Role | None, there: bool,
 
 
 def _end(s: Seen, kept: Copy | None, role: int, takes: int) -> End:
-    """A copy after the row; its pins end as LOST when it becomes FREEING or leaves
-    (`ledger._changed`, `ledger._left`).
+    """Return a copy's state after the transition.
+
+    As in the ledger, its pins end as LOST when it becomes FREEING or is removed.
     """
     if kept is None:
         return End(s.n, role, s.slots, s.incarnation, 0, s.store, s.absent, False)
@@ -364,5 +368,5 @@ def is_moving(state: State) -> bool:
 
 
 def is_making(state: State) -> bool:
-    """Is something being written or moved, so that the record has a target?"""
+    """Return whether a write or a move is in progress, so that the record has a target."""
     return state is State.WRITING or state in MOVING
