@@ -1,35 +1,38 @@
-"""What a wire promises, its named limits, and its ways of failing.
+"""The transport interface, with its guarantees, limits and errors.
 
-A wire carries messages of `core.events.Message` between peers. Its duties, whatever is behind it:
+A transport carries `core.events.Message` values between peers. Every implementation guarantees:
 
-- `send` never blocks and never raises for a peer that can't be reached. What it has to refuse or
-  give up is counted, and comes back from `unreachable()` as `PeerUnreachable`: nothing is dropped
-  without a trace at a full queue.
-- A message may be lost, repeated, delayed or overtaken; it arrives whole and as it was sent, or not
+- `send` never blocks, and never raises for an unreachable peer. A message that is refused or
+  abandoned is counted, and `unreachable()` reports its target as `PeerUnreachable`. A full queue
+  therefore never drops a message silently.
+- A message may be lost, duplicated, delayed or reordered. It arrives complete and unchanged, or not
   at all.
-- What arrives is checked before it is believed: a foreign, damaged, oversize or misdirected message
-  is a `Problem` with the name of a typed error, and never an exception in the loop that serves
-  everybody else.
-- Every queue, table and batch has a limit named in `Limits`.
+- Input is validated. A foreign, corrupt, oversized or misdirected message becomes a `Problem` that
+  names a typed error. It never raises in the event loop, which also serves other peers.
+- Every queue, table and batch has a limit in `Limits`.
 
-Duties of the sender: a payload buffer that was handed to `send` must keep its bytes until the wire
-has let go of it. (When `send` of the ZeroMQ wire comes back, what goes to a server has left or was
-copied, since callers lend it. Answers may leave later.) So a tier gives out private buffers, never
-a view of a slot that something else may overwrite (USE-1).
+The sender must not modify a payload buffer that it passed to `send` until the transport has
+released the buffer. A tier therefore returns private buffers, never a view of a slot that could be
+overwritten (USE-1). With ZeroMQ, a payload for a server has been sent or copied by the time `send`
+returns, because it is borrowed from the caller. Responses may be sent later.
 
-    PeerError                                        WorldError
-    |-- BadBytes      no envelope, or a wrong shape  |-- CannotBind     the address is in use, or is
-                      none
-    |-- UnknownType   a type tag that we don't have  |-- CannotConnect  the address is none, or no
-                      sockets are left
-    |-- Oversize      larger than a named limit      |-- IdentityTaken  another living client has
-                      this identity
-    |-- WrongVersion  another protocol version       |-- WireBusy       the queue of posted messages
-                      is full
-    |-- WrongStore    a peer of another store        `-- WireClosed     the wire has been closed
-    |-- WrongSource   a peer that isn't who it says
-    `-- UnknownKey    a peer whose key may not come
-    MisuseError: ours. Wrong thread, forked process, or a value that no envelope can carry.
+Errors:
+
+    PeerError
+    |-- BadBytes       the envelope is missing or malformed
+    |-- UnknownType    the type tag is unknown
+    |-- Oversize       a limit is exceeded
+    |-- WrongVersion   the peer uses another protocol version
+    |-- WrongStore     the peer belongs to another metadata store
+    |-- WrongSource    the peer claims a false identity
+    `-- UnknownKey     the peer's access key is not on the allowlist
+    WorldError
+    |-- CannotBind     the address is in use or invalid
+    |-- CannotConnect  the address is invalid, or no sockets are left
+    |-- IdentityTaken  another connected client has this identity
+    |-- WireBusy       the queue of posted messages is full
+    `-- WireClosed     the transport is closed
+    MisuseError        a local bug: wrong thread, forked process, or unserializable value
 """
 
 from __future__ import annotations
@@ -49,10 +52,7 @@ KIB: Final = 1024
 MIB: Final = 1024 * KIB
 
 Buffer = bytes | bytearray | memoryview
-"""What a frame is made of."""
-
-
-# ---- errors
+"""A buffer that can hold a frame."""
 
 
 class BadBytes(PeerError):
@@ -124,17 +124,15 @@ class MisuseError(PinfoldError):
 
 @define
 class Problem:
-    """One message or connection that was refused.
+    """A message or connection that the transport refused.
 
-    `kind` is the name of an error above, `peer` who caused it, as far as known.
+    `kind` is the name of an error class. `peer` identifies the responsible peer, as far as
+    possible.
     """
 
     peer: str
     kind: str
     detail: str
-
-
-# ---- limits
 
 
 @define(frozen=True)
@@ -267,81 +265,78 @@ LIMITS: Final = Limits()
 
 
 class Shared(dict[str, mmap]):
-    """Memory that servers on this machine let us read, by their address.
+    """Read-only mappings of the memory that servers on this host share, by server address.
 
-    Never changed in place: other threads look at it.
+    An instance is replaced instead of modified, because other threads read it.
     """
 
     seen: Any = None
-    """What a reader has made of it. It lies here and nowhere else, so that it goes with its
-    connection: the memory of a node that has ended is free when nobody has it mapped any more.
+    """A reader's cached view of these mappings.
+
+    The view is stored only here, so that it is dropped with the connection. The memory of an exited
+    node is freed only after every process has unmapped it.
     """
 
 
 @define
 class Counters:
-    """What a wire has done since it was made.
+    """Cumulative counters of a transport.
 
-    Each message that was handed to `send` is in one of the first five.
+    Every message passed to `send` is counted in one of the first five fields.
     """
 
     accepted: int = 0
-    """Taken for sending. Still no promise: the peer may go away."""
+    """Messages queued for sending. Delivery is not guaranteed, because the peer may disconnect."""
     refused_full: int = 0
-    """The peer's queue was at its limit."""
+    """Messages refused because the peer's queue was full."""
     refused_unreachable: int = 0
-    """No connection to the peer, or none allowed."""
+    """Messages refused because no connection to the peer exists or is allowed."""
     refused_oversize: int = 0
-    """Larger than a named limit of our own."""
+    """Messages refused because they exceed a local size limit."""
     abandoned: int = 0
-    """Was accepted, then given up: its peer went away or the wire was closed before it had left."""
+    """Accepted messages dropped unsent, because the peer was lost or the transport closed."""
     received: int = 0
     bytes_sent: int = 0
-    """Of accepted messages, payload included."""
+    """Total size of the accepted messages, including payload."""
     bytes_received: int = 0
     incomplete: int = 0
-    """Arrived in part only, and dropped."""
+    """Messages dropped because only a part arrived."""
     stray_parts: int = 0
-    """Frames of payload that belong to no message."""
+    """Received payload frames that belong to no message."""
     greetings: int = 0
     rejections: int = 0
-    """Greetings or messages of peers that were not admitted."""
+    """Handshakes or messages rejected because the peer was not admitted."""
     hung_up: int = 0
-    """Connections that were closed because nobody had greeted on them."""
+    """Connections closed because the peer sent no handshake."""
     problems: dict[str, int] = field(factory=dict)
-    """By kind."""
+    """Number of problems, by error name."""
 
     def as_dict(self) -> dict[str, int]:
-        """Flat, with `problem_<kind>` keys in name order."""
+        """Return the counters as a flat dictionary, with `problem_<kind>` keys in sorted order."""
         flat = {
             a.name: getattr(self, a.name) for a in attrs.fields(Counters) if a.name != "problems"
         }
         return flat | {f"problem_{kind}": count for kind, count in sorted(self.problems.items())}
 
 
-# ---- the interface
-
-
 class PolledWire(Protocol):
-    """A wire with a loop of its own process: the driver's `Wire` port, and what the owner of the
-    loop calls.
+    """A transport that an event loop polls. It also serves as the driver's `Wire` port.
 
-    All but `post`, `wake` and `close` belong to the thread that made the wire.
+    Only `post`, `wake` and `close` may be called outside the thread that created the transport.
 
-    - `send`: take one message for one peer; see the module for the duties of both sides.
-    - `poll`: wait for messages, at most `timeout_ms`, and give `(source, message)`, in order per
-      source. Comes back early, perhaps with nothing, after `wake`, when `unreachable` has something
-      to tell, and when one of `fds` can be read (`ready_fds` then names it). What was sent leaves
-      during `poll`, together for each peer, so keep polling.
-    - `unreachable`: take the peers to which something could not be delivered since the last call;
-      each once.
-    - `take_problems`: take what was refused since the last call, for the log.
-    - `post`: `send` for other threads, queued in order and sent by the loop. Raises `WireBusy`,
-      `WireClosed`.
-    - `wake`: make a `poll` that waits come back.
-    - `close`: let queued messages leave for a bounded time, then end; gives the number of those
-      that did not leave. From another thread: asks the loop to; its `poll` then closes and raises
-      `WireClosed`.
+    - `send`: queue one message for one peer. The module docstring lists the guarantees.
+    - `poll`: wait up to `timeout_ms` and return `(source, message)` pairs, in order per source. It
+      returns early, possibly with no messages, after `wake`, when a peer becomes unreachable, and
+      when one of `fds` is readable (`ready_fds` then lists it). Queued messages are sent during
+      `poll`, batched per peer, so the caller must keep polling.
+    - `unreachable`: return each peer for which a delivery has failed since the last call.
+    - `take_problems`: return the problems since the last call, for logging.
+    - `post`: queue a message from another thread. The loop sends posted messages in order. Raises
+      `WireBusy` or `WireClosed`.
+    - `wake`: interrupt a waiting `poll`.
+    - `close`: flush queued messages for a bounded time, close the transport, and return the number
+      of unsent messages. In another thread, it only requests the close: the loop's `poll` then
+      closes the transport and raises `WireClosed`.
     """
 
     counters: Counters
@@ -363,5 +358,5 @@ class PolledWire(Protocol):
 
 
 def is_endpoint(peer: str) -> bool:
-    """Whether a peer is named by its address (a server) and not by an identity (a client)."""
+    """Return whether a peer name is a server's address, as opposed to a client's identity."""
     return peer.startswith(("tcp://", "ipc://"))

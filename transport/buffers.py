@@ -1,9 +1,9 @@
-"""Copy received frames into existing memory, and reuse the memory of freed frames.
+"""Copies received frames into existing memory, and reuses the memory of freed frames.
 
-A slice assignment between memoryviews holds the interpreter's lock for the whole copy, and every
-other thread stands still: tens of milliseconds for a large group. So large blocks are copied
-without the lock. Small ones are not: beside a thread that is busy, as an engine's are, it takes 5
-ms to get the lock back.
+A slice assignment between memoryviews holds the GIL for the whole copy, which stalls all other
+threads for tens of milliseconds if the group is large. Large blocks are therefore copied without
+the GIL. Small blocks are copied with it, because reacquiring the GIL takes 5 ms when another thread
+is busy, as an engine's threads are.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ _release_buffer.restype = None
 
 
 class _Pinned:
-    """The address and length of a buffer, which stays where it is inside the `with` block."""
+    """A context manager that exposes a buffer's address and length, and keeps it from moving."""
 
     def __init__(self, buffer: Any, flags: int) -> None:
         self._raw = _PyBuffer()
@@ -72,7 +72,10 @@ def address_of(buffer: Any) -> int:
 
 
 _HELD_BYTES_MAX: Final = 8 * MIB
-"""A block of that size is copied in a few ms, also into memory that nobody has touched yet."""
+"""The largest block that is copied while holding the GIL.
+
+Such a copy takes a few milliseconds, even into untouched pages.
+"""
 
 _copy_held = ctypes.PyDLL(None).memmove
 _copy_held.argtypes = (ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t)
@@ -80,30 +83,31 @@ _copy_held.restype = ctypes.c_void_p
 
 _ALIASED_BYTES: Final = range(16 * KIB, 512 * KIB)
 _ALIASED_OFFSETS: Final = range(1, 32)
-"""Some AMD processors copy blocks of these sizes several times slower if the target's page offset
-is just above the source's. That is the usual case for reads: slots are page-aligned, and a large
-`bytearray` or NumPy array starts 16 bytes into a page. Two copies, through a temporary buffer, are
-faster then.
+"""Block sizes and page-offset differences at which some AMD processors copy slowly.
+
+A copy is several times slower if the target's page offset is just above the source's. That is the
+usual case for reads: slots are page-aligned, and a large `bytearray` or NumPy array starts 16 bytes
+into a page. Two copies, through a temporary buffer, are faster then.
 """
 
 _M_TRIM_THRESHOLD: Final = -1
 _M_MMAP_THRESHOLD: Final = -3
 _MMAP_THRESHOLD_MAX: Final = 32 * MIB
-"""The most that glibc takes."""
+"""The largest mmap threshold that glibc accepts."""
 
 
 class _Shown(ref[Any]):
-    """What lies in `spot` is still looked at."""
+    """A weak reference that tracks whether any view of the pooled `buffer` still exists."""
 
     __slots__ = ("spot",)
     spot: bytearray
 
 
 class Spots:
-    """Memory for large frames that arrive.
+    """A pool of reusable buffers for large incoming frames.
 
-    What nobody looks at any more is used again, `bytes_max` of it at most: to touch a new page
-    takes longer than to fill it.
+    Up to `bytes_max` bytes of released buffers are kept, because faulting in a new page takes
+    longer than filling it.
     """
 
     _ROUND: Final = 4 * KIB
@@ -116,7 +120,7 @@ class Spots:
         self._lent: dict[int, _Shown] = {}
 
     def take(self, size: int) -> memoryview:
-        """Room for `size` bytes, until the last view of it has gone."""
+        """Return a buffer of `size` bytes, which rejoins the pool when its last view is dropped."""
         rounded = -(-size // self._ROUND) * self._ROUND
         spot = self._free_one(rounded) or bytearray(rounded)
         array = (ctypes.c_ubyte * size).from_buffer(spot)
@@ -124,8 +128,9 @@ class Spots:
         shown.spot = spot
         return memoryview(array).cast("B")
 
-    # Nobody waits for the lock: the last view may go in any thread and at any time, also while this
-    # thread has it, and a forked child may have it for ever. Then memory is new, or is freed.
+    # The next two methods never block on the lock. The last view can be dropped in any thread, even
+    # while that thread holds the lock, and in a forked child the lock may stay held forever. If the
+    # lock is busy, the buffer is newly allocated or simply freed.
 
     def _free_one(self, size: int) -> bytearray | None:
         if not self._lock.acquire(blocking=False):
@@ -151,18 +156,17 @@ class Spots:
 
 
 SPOTS: Final = Spots(64 * MIB)
-"""Those of this process."""
+"""The buffer pool of this process."""
 SPOT_BYTES_MIN: Final = 32 * KIB
-"""For less, new memory costs less."""
+"""The smallest size worth pooling. Below it, allocating new memory is cheaper."""
 
 
 def keep_frames_on_heap(keep_bytes: int = 512 * MIB) -> bool:
-    """Make malloc keep the memory of freed frames, up to `keep_bytes`, for the next ones; for the
-    whole process, for good.
+    """Make malloc retain up to `keep_bytes` of freed frames for reuse.
 
-    Otherwise each frame of 1 MiB is mapped anew, touched page by page and unmapped, which is half
-    of the time that the process spends on a received group. False where the C library has no such
-    switch; nothing else is lost then.
+    The setting is permanent and affects the whole process. Without it, each 1 MiB frame is mapped,
+    faulted in page by page and unmapped, which is half of the time spent on receiving a group.
+    Return False if the C library lacks the setting, which costs only speed.
     """
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if mallopt is None:
@@ -173,11 +177,10 @@ def keep_frames_on_heap(keep_bytes: int = 512 * MIB) -> bool:
 
 
 def land(blocks: Sequence[Any], target: Any, offset: int = 0) -> int:
-    """Copy `blocks` (contiguous buffers) one after the other into the writable buffer `target` from
-    byte `offset`.
+    """Copy contiguous `blocks` consecutively into the writable buffer `target`, from `offset`.
 
-    Gives the number of bytes copied. Raises `MisuseError` when they don't fit; nothing has been
-    copied then.
+    Return the number of bytes copied. Raise `MisuseError`, before copying anything, if the blocks
+    do not fit.
     """
     with _Pinned(target, _PyBUF_WRITABLE) as to:
         total = sum(memoryview(block).nbytes for block in blocks)

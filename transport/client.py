@@ -1,4 +1,4 @@
-"""The transport of a client. It gathers large writes into runs and sends them without copying."""
+"""The transport of a client, which batches large writes and sends them without copying."""
 
 from __future__ import annotations
 
@@ -18,10 +18,11 @@ from pinfold.transport.runs import RUN_WRITES_MAX, RunSender
 
 
 class ClientWire(Dialer):
-    """A peer that nobody connects to: it is answered over the connections that it made.
+    """A transport that does not listen: responses arrive on its outgoing connections.
 
-    `identity` is its peer name; with a `key` it ends with that (`KeyPair.name`). Its `poll` also
-    gives `PeerReturned` of a server that was unreachable.
+    `identity` is its peer name. With a `key`, the name ends in the public key
+    (`KeyPair.make_peer_name`). `poll` also returns `PeerReturned` when an unreachable server comes
+    back.
     """
 
     def __init__(
@@ -37,13 +38,13 @@ class ClientWire(Dialer):
         super().__init__(identity, store_id, limits, key)
         self._is_bound = bool(store_id)
         self._lent: dict[str, dict[str, tuple[Write, list[Block]]]] = {}
-        """Writes that wait for the next run, by node and token."""
+        """Writes waiting for the next `WriteRun`, by node and token."""
         self._senders: dict[str, RunSender] = {}
 
     def leave_cluster(self) -> bool:
         """Drop all connections and unsent messages, and adopt the next server's store ID.
 
-        False if the ID was configured.
+        Return False, and change nothing, if the store ID was configured.
         """
         if not self._is_bound:
             self._lent.clear()
@@ -54,7 +55,7 @@ class ClientWire(Dialer):
         return not self._is_bound
 
     def lend(self, target: str, write: Write) -> None:
-        """Like `send`, but the wire may read the payload until `reclaim`.
+        """Send a write without copying it. The transport may read the payload until `reclaim`.
 
         Other messages may overtake the write.
         """
@@ -70,9 +71,9 @@ class ClientWire(Dialer):
             self._lent.setdefault(target, {})[write.token] = write, blocks
 
     def reclaim(self, target: str, token: str) -> None:
-        """End a loan.
+        """Stop reading the caller's buffers for a write that was passed to `lend`.
 
-        A write that has not begun to leave is dropped; the rest of one that has is copied.
+        A write that has not started is dropped. The remainder of a partly sent write is copied.
         """
         self._lent.get(target, {}).pop(token, None)
         if target in self._senders:
@@ -101,6 +102,7 @@ class ClientWire(Dialer):
         return False
 
     def _idle_pipe(self, link: Link) -> Pipe | None:
+        """Return the link's direct socket if a `WriteRun` can start on it now, otherwise None."""
         pipe = link.near
         return (
             pipe
@@ -115,7 +117,7 @@ class ClientWire(Dialer):
             return bytes(encode(run, self.name, store=self.store_id, limits=self.limits)[0])
 
         sender = self._senders.setdefault(link.endpoint, RunSender(pipe))
-        try:  # memory is shared only with a node that shares its own: one of the same user
+        try:  # Share memory only with a node that shares its own, and so runs as the same user.
             self.counters.bytes_sent += sender.send(
                 writes, head, share=link.endpoint in self.shared
             )
@@ -128,7 +130,7 @@ class ClientWire(Dialer):
         super()._chores(now_ms)
         for target, sender in self._senders.items():
             if sender.has_freed_regions() and self._idle_pipe(link := self._links[target][0]):
-                self._send_run(link, sender.pipe, [])  # so that the node unmaps them
+                self._send_run(link, sender.pipe, [])  # an empty run makes the node unmap them
 
     def _leave_near(self, link: Link) -> None:
         self._senders.pop(link.endpoint, None)

@@ -1,15 +1,15 @@
-"""Messages to bytes and back.
+"""Encodes messages into frames, and decodes and validates received frames.
 
-    frames = encode(message, source)          # [parcel, payload frame, ...]
-    source, message = decode(frames)          # a large payload as read-only memoryviews into the frames
+    frames = encode_message(message, source)  # [batch, payload frame, ...]
+    source, message = decode_message(frames)  # a large payload: read-only views of the frames
 
-A payload that is small as a whole travels in the envelope. Otherwise small blocks share frames of
-about `Limits.frame_bytes`, and large ones have one each. Decoding is in two steps, because a wire
-has the envelope before those frames: `open_envelope` checks everything that can be checked, sizes
-included, and allocates nothing for them; `finish` adds them.
+A small payload is embedded in the envelope. In a larger one, small blocks share frames of about
+`Limits.frame_bytes`, and each large block has its own frame. Decoding takes two steps, because the
+envelope arrives before its payload frames. `decode_envelope` validates everything, including the
+declared sizes, without allocating memory for the payload. `attach_payload` then adds the frames.
 
-Depth is bounded: an envelope is read by the types of its message, none of which nests deeper than a
-handful.
+Nesting is bounded: an envelope is decoded according to its message type, and no type is more than a
+few levels deep.
 """
 
 from __future__ import annotations
@@ -43,13 +43,10 @@ from pinfold.transport.envelope import (
 )
 
 Block = bytes | memoryview
-"""A flat one: `len` is its size in bytes."""
+"""A one-dimensional byte buffer, so that `len` is its size in bytes."""
 
 _envelopes: Final = Packer(Envelope, Dialect.TOLERANT)
 _LENGTH: Final = struct.Struct(">I")
-
-
-# ---- sending
 
 
 @cache
@@ -60,9 +57,9 @@ def _packer(version: int) -> Packer:
 def encode(
     message: Any, source: str, *, store: str = "", limits: Limits = LIMITS, version: int = VERSION
 ) -> list[Buffer]:
-    """The frames of one message.
+    """Encode one message into frames.
 
-    Raises `Oversize` for a limit, `MisuseError` for a value that can't travel.
+    Raise `Oversize` if it exceeds a limit, and `MisuseError` if a value cannot be serialized.
     """
     envelope, payload = compose(message, source, store=store, limits=limits, version=version)
     return [
@@ -72,7 +69,7 @@ def encode(
 
 
 def parcel(envelopes: Iterable[bytes], version: int = VERSION) -> bytes:
-    """Envelopes that travel together."""
+    """Join encoded envelopes into one batch (called a parcel in `Limits`)."""
     parts = [PREFIXES[version]]
     for one in envelopes:
         parts += (_LENGTH.pack(len(one)), one)
@@ -88,8 +85,9 @@ def compose(
     number: int = 1,
     version: int = VERSION,
 ) -> tuple[bytes, list[list[Block]]]:
-    """As `encode`, before a large payload is copied: the envelope, and for each payload frame the
-    blocks that lie in it.
+    """Return a message's encoded envelope, and the blocks of each payload frame.
+
+    Unlike `encode_message`, this does not copy a large payload.
     """
     kind = type(message)
     name = PAYLOAD_FIELDS.get(kind)
@@ -119,12 +117,16 @@ def compose(
 
 
 def _block(buffer: Any) -> Block:
-    """A buffer as bytes or a flat view of them, without a copy. Raises `MisuseError`."""
+    """Return a buffer as bytes or a flat byte view, without copying.
+
+    Raise `MisuseError` if it is not a contiguous buffer.
+    """
     if type(buffer) is bytes:
         return buffer
     try:
         view = memoryview(buffer)
-        return view.cast("B") if view.nbytes else memoryview(b"")  # an empty shape can't be cast
+        # A view with a zero in its shape cannot be cast.
+        return view.cast("B") if view.nbytes else memoryview(b"")
     except TypeError as error:
         raise MisuseError(
             f"a payload must be contiguous buffers, got {type(buffer).__name__}: {error}"
@@ -132,12 +134,12 @@ def _block(buffer: Any) -> Block:
 
 
 def flat_blocks(buffers: Sequence[Any]) -> list[Block]:
-    """Raises `MisuseError`."""
+    """Return each buffer as a `Block`. Raise `MisuseError` for a non-contiguous buffer."""
     return [_block(buffer) for buffer in buffers]
 
 
 def _blocks(buffers: Sequence[Any], limits: Limits) -> tuple[list[Block], int]:
-    """The blocks of a payload, and their size. Raises `Oversize`, `MisuseError`."""
+    """Return a payload's blocks and total size. Raise `Oversize` or `MisuseError` if invalid."""
     if len(buffers) > limits.blocks_max:
         raise Oversize(f"{len(buffers)} blocks exceed blocks_max ({limits.blocks_max})")
     blocks = flat_blocks(buffers)
@@ -154,10 +156,10 @@ def _blocks(buffers: Sequence[Any], limits: Limits) -> tuple[list[Block], int]:
 
 
 def _frames(blocks: Sequence[Block], limits: Limits) -> list[list[Block]]:
-    """The blocks of each payload frame; order is kept."""
+    """Group blocks into payload frames, preserving their order."""
     frames: list[list[Block]] = []
     filled = 0
-    room = False  # whether small blocks may join the last frame
+    room = False  # whether the last frame accepts more small blocks
     for block in blocks:
         size = len(block)
         small = size < limits.small_block_bytes
@@ -170,13 +172,10 @@ def _frames(blocks: Sequence[Block], limits: Limits) -> list[list[Block]]:
     return frames
 
 
-# ---- receiving
-
-
 def decode(frames: Sequence[Buffer], *, limits: Limits = LIMITS) -> tuple[Peer, Any]:
-    """`(source, message)` from what `encode` gave.
+    """Decode the output of `encode_message` into `(source, message)`.
 
-    Raises `BadBytes`, `UnknownType`, `Oversize`, `WrongVersion`.
+    Raise `BadBytes`, `UnknownType`, `Oversize` or `WrongVersion` for invalid input.
     """
     if not frames:
         raise BadBytes("the message has no frames")
@@ -189,7 +188,10 @@ def decode(frames: Sequence[Buffer], *, limits: Limits = LIMITS) -> tuple[Peer, 
 
 
 def open_parcel(frame: Buffer, *, limits: Limits = LIMITS) -> list[memoryview]:
-    """The envelopes in a parcel, unopened. Raises `BadBytes`, `Oversize`, `WrongVersion`."""
+    """Split a batch into its encoded envelopes.
+
+    Raise `BadBytes`, `Oversize` or `WrongVersion` for invalid input.
+    """
     view = memoryview(frame)
     start = bytes(view[: len(PREFIX)])
     if start not in PREFIXES.values():
@@ -230,10 +232,10 @@ def _no_parcel(start: bytes) -> BadBytes | WrongVersion:
 
 
 def open_envelope(data: Buffer, *, limits: Limits = LIMITS) -> Envelope:
-    """Check and decode an envelope.
+    """Decode and validate an envelope.
 
-    Its message is whole but for the payload that follows. Raises `BadBytes`, `UnknownType`,
-    `Oversize`.
+    Its message is complete, except for a payload that follows in separate frames. Raise `BadBytes`,
+    `UnknownType` or `Oversize` for invalid input.
     """
     try:
         envelope: Envelope = _envelopes.decode(data)
@@ -256,7 +258,7 @@ def open_envelope(data: Buffer, *, limits: Limits = LIMITS) -> Envelope:
 
 
 def _check_groups(groups: Sequence[Sequence[int]], limits: Limits) -> None:
-    """Compare all that is announced with its limit. Raises `BadBytes`, `Oversize`."""
+    """Raise `BadBytes` or `Oversize` if the declared block sizes are invalid or too large."""
     if not all(groups) or min(map(min, groups)) < 0:
         raise BadBytes(
             "the envelope declares a payload frame without blocks, or a negative block size"
@@ -277,8 +279,9 @@ def _check_groups(groups: Sequence[Sequence[int]], limits: Limits) -> None:
 
 
 def finish(envelope: Envelope, frames: Sequence[Buffer]) -> None:
-    """Give its message the payload that followed, as views into `frames`, which are kept alive by
-    them. Raises `BadBytes`.
+    """Attach payload frames to the envelope's message, as views that keep the frames alive.
+
+    Raise `BadBytes` if the frames do not match the declared sizes.
     """
     groups = envelope.groups
     if len(frames) != len(groups):

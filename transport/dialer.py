@@ -1,6 +1,4 @@
-"""Outgoing connections to servers: connect, handshake, switch to a direct socket, and detect
-loss.
-"""
+"""Outgoing connections to servers: handshake, switch to a direct socket, and loss detection."""
 
 from __future__ import annotations
 
@@ -35,7 +33,7 @@ from pinfold.transport.sockets import Dealer
 
 
 class Dialer(Reactor):
-    """A wire that connects to servers. `ServerWire` also listens."""
+    """A transport that connects to servers. The subclass `ServerWire` also listens."""
 
     def __init__(self, name: str, store_id: str, limits: Limits, key: KeyPair | None) -> None:
         super().__init__(name if key is None else key.name(name), store_id, limits)
@@ -45,15 +43,13 @@ class Dialer(Reactor):
         self._nonces = 0
         self._links: dict[str, tuple[Link, Dealer]] = {}
         self._total = Total()
-        # Links for which something has been gathered.
+        # Links with queued messages that the next loop iteration will send.
         self._leaving: dict[str, tuple[Link, Dealer]] = {}
 
-    # ---- the interface (base.PolledWire)
-
     def send(self, target: str, message: Any) -> None:
-        """Take one message for one peer; see `transport.base` for the duties.
+        """Queue one message for one peer, with the guarantees listed in `transport.base`.
 
-        Raises `MisuseError` for what can't travel.
+        Raise `MisuseError` if the message cannot be serialized.
         """
         self._check()
         packed = self._pack(target, message, self.version_of(target))
@@ -68,7 +64,7 @@ class Dialer(Reactor):
                 self._tell_unreachable(peer)
 
     def close(self) -> int:
-        """As `base.PolledWire.close`. In a forked child it only forgets the wire."""
+        """Close the transport (see `base.PolledWire`). In a forked child, only mark it closed."""
         if self._closed or os.getpid() != self._process:
             self._closed = True
             return 0
@@ -80,7 +76,7 @@ class Dialer(Reactor):
         until_ms = monotonic_ms() + self.limits.linger_ms
         while self._waiting() and monotonic_ms() < until_ms:
             self._inbox.clear()
-            self._news = self._woken = False  # or the turns would not wait
+            self._news = self._woken = False  # otherwise the iterations would busy-poll
             self._turn(until_ms)
         left = self._end()
         for link, _ in list(self._links.values()):
@@ -90,12 +86,10 @@ class Dialer(Reactor):
         self.counters.abandoned += left
         return left
 
-    # ---- the loop
-
     def _leave(self) -> bool:
-        """Send what has been gathered for each peer.
+        """Send the queued messages of every peer.
 
-        Whether some of it found no room, and nobody will tell when there is.
+        Return True if a socket was full and will not signal free space, so the caller must retry.
         """
         if self._leaving:
             leaving, self._leaving = self._leaving, {}
@@ -129,12 +123,12 @@ class Dialer(Reactor):
                 self._drop_link(link)
 
     def _resolved(self) -> None:
-        """Called in a lookup's thread: run the timers now."""
+        """Make the timers run immediately after a DNS lookup. Called in the lookup's thread."""
         self._chore_ms = 0
         self.wake()
 
     def _waiting(self) -> bool:
-        """Whether anything is queued that could still leave."""
+        """Return whether any queued message could still be sent."""
         return any(link.outbox.messages for link, _ in self._links.values())
 
     def _outboxes(self) -> list[tuple[str, Outbox]]:
@@ -144,12 +138,11 @@ class Dialer(Reactor):
         return VERSION
 
     def _close_more(self) -> int:
+        """Close the incoming connections, if any, and return the number of unsent messages."""
         return 0
 
     def _send_seat(self, identity: str, envelope: bytes, frames: list[Shot], size: int) -> None:
-        self._refuse_unreachable(identity)  # a client has no connections but its own
-
-    # ---- connections to servers
+        self._refuse_unreachable(identity)  # a client has no incoming connections
 
     def _send_link(self, endpoint: Peer, envelope: bytes, frames: list[Shot], size: int) -> None:
         link, dealer = self._links.get(endpoint) or self._connect(endpoint)
@@ -166,7 +159,10 @@ class Dialer(Reactor):
             link.outbox.own(len(frames))
 
     def _connect(self, endpoint: Peer) -> tuple[Link, Dealer] | tuple[None, None]:
-        """A new connection; None when the endpoint is no address, or when all links are in use."""
+        """Open a connection to a server.
+
+        Return `(None, None)` if the endpoint is invalid or not allowed, or if all links are busy.
+        """
         if len(self._links) >= self.limits.links_max:
             idle = [link for link, _ in self._links.values() if not link.outbox.messages]
             if not idle:
@@ -199,7 +195,7 @@ class Dialer(Reactor):
         return link, dealer
 
     def _why_not(self, endpoint: Peer) -> str:
-        """Why we don't speak to a server; "" if we do."""
+        """Return why the access keys forbid connecting to a server, or "" if they allow it."""
         if self._key is None and key_of(endpoint):
             return "the endpoint requires authentication: set keys.file to an access key file"
         if self._key is not None and not key_of(endpoint):
@@ -210,9 +206,9 @@ class Dialer(Reactor):
         return ""
 
     def _route_to(self, endpoint: Peer) -> bytes:
-        """Our routing id there.
+        """Return this process's ZeroMQ routing ID for a server.
 
-        Whoever knows it speaks for us, so servers with other keys know others.
+        A peer that knows the ID can impersonate this process, so each server key gets its own ID.
         """
         return (
             b"pf"
@@ -249,9 +245,9 @@ class Dialer(Reactor):
             self._selector.want_room(link.near.fd, link.near.is_full or link.outbox.messages > 0)
 
     def _go_near(self, link: Link, dealer: Dealer, name: str) -> None:
-        """Take the short way, if there is one.
+        """Switch to the server's direct Unix or TCP socket, if it offers a usable one.
 
-        Nothing but greetings has gone the other way yet, so all stays in order.
+        Only handshakes have been sent over ZeroMQ so far, so message order is preserved.
         """
         name, _, port = name.partition(" ")
         name, port = Resolver.current.direct_sockets(without_key(link.endpoint), name, port)
@@ -265,7 +261,7 @@ class Dialer(Reactor):
             self._selector.want_room(pipe.fd, pipe.is_full)
 
     def _go_far(self, link: Link, dealer: Dealer) -> None:
-        """There is no other way than ZeroMQ's. Nothing has left yet."""
+        """Fall back to ZeroMQ after the direct socket failed to connect. No data was sent on it."""
         link.plain_fails = True
         self._leave_near(link)
         self._pump(link, dealer)
@@ -299,13 +295,13 @@ class Dialer(Reactor):
     def _read_monitor(self, link: Link, dealer: Dealer) -> None:
         for made in dealer.changes():
             if made:
-                link.plain_fails = False  # the network, or the server, is another one now
+                link.plain_fails = False  # the network or the server may have changed
                 self._greet_anew(link, dealer)
             elif link.state is not LinkState.DOWN:
                 self._lose(link, dealer, LinkState.DOWN)
         if dealer.refused:
             self._note(link.endpoint, UnknownKey.__name__, dealer.refused)
-            self._drop_link(link)  # the next message makes a new one
+            self._drop_link(link)  # the next message opens a new link
 
     def _greet_anew(self, link: Link, dealer: Dealer) -> None:
         self._nonces += 1
@@ -317,17 +313,15 @@ class Dialer(Reactor):
         if hello is not None:
             dealer.send(bytes(encode(hello, self.name, store=self.store_id)[0]))
 
-    # ---- what arrives
-
     def _read_link(self, link: Link, dealer: Dealer) -> None:
         self._read(dealer, lambda frames: self._take(link.endpoint, frames))
         if link.state is LinkState.UP and link.outbox.has_shots:
             self._pump(link, dealer)
 
     def _admit(self, connection: Connection, envelope: Envelope) -> Peer | None:
-        """From whom a message is; None for a word between wires, which is heard here.
+        """Return the sender of a message, or None for a control message, which is handled here.
 
-        Raises `PeerError`.
+        Raise `PeerError` if the server presents the wrong access key.
         """
         link, dealer = self._links[str(connection)]
         link.heard(self._now_ms)
@@ -337,7 +331,7 @@ class Dialer(Reactor):
                 raise WrongSource(f"{link.endpoint} identifies itself as {envelope.source}")
             before = link.state
             if link.welcomed(message.nonce, self._now_ms):
-                # Else there is a proxy or tunnel between.
+                # A server name that differs from the endpoint indicates a proxy or tunnel.
                 if before is not LinkState.UP and envelope.source == link.endpoint:
                     self._go_near(link, dealer, message.near)
                 link.name = envelope.source
@@ -356,11 +350,14 @@ class Dialer(Reactor):
                     self._fatal = IdentityTaken(f"{link.endpoint}: {message.detail}")
         elif type(message) not in CONTROLS:
             link.used_ms = self._now_ms
-            return link.endpoint  # who made the connection knows who is at its other end
+            return link.endpoint  # on an outgoing connection, the sender is the endpoint
         return None
 
     def _tell_returned(self, endpoint: Peer) -> None:
-        """Who speaks to it often finds out by himself."""
+        """Report that a lost server is reachable again.
+
+        The default does nothing, because a process that sends regularly notices by itself.
+        """
 
     def _refuse(self, connection: Connection, error: PeerError) -> None:
         link, dealer = self._links[str(connection)]

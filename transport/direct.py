@@ -1,19 +1,22 @@
-"""The short way between two processes on one machine: a Unix socket beside ZeroMQ's connection.
+"""Direct Unix and TCP sockets, which bypass ZeroMQ after the handshake.
 
-ZeroMQ hands each message to a thread of its own on either side, which costs more than a small
-message itself. So a server names a socket in its `Welcome`. Whoever can connect to it is on this
-machine; it says the routing id that only its ZeroMQ connection knows, and from then on everything
-goes here, in the same pieces and the same order. A peer elsewhere finds no such socket, and whoever
-uses another address than the server's own (a proxy, a tunnel) does not look for it.
+ZeroMQ passes each message through an I/O thread on both sides, which costs more than sending a
+small message. A server therefore advertises a Unix socket in its `Welcome`. A peer that can connect
+to this socket is on the same host. The peer identifies itself with the secret routing ID of its
+ZeroMQ connection, and all further traffic uses the direct socket, with the same frames in the same
+order. A peer on another host cannot reach the socket. A peer that uses another address than the
+server's own (a proxy or tunnel) does not try.
 
-    server: listen() -> name ... accept() -> Pipe, its first frame is the routing id      client: connect(name, route) -> Pipe
+    server: listen_unix(), unix_socket_name(), accept() -> Pipe
+    client: connect_unix(name, routing_id) -> Pipe, whose first frame is the routing ID
 
-Peers on other machines do the same over TCP, at a port that the server names (`listen_plain`),
-unless all has to be encrypted. Who can't reach it, behind a firewall, say, goes on with ZeroMQ; and
-so does who finds it cut later, when both have greeted anew.
+Peers on other hosts do the same over TCP, at a port that the server advertises (`listen_tcp`),
+unless all traffic must be encrypted. A peer that cannot reach the port, for example because of a
+firewall, keeps using ZeroMQ. If the path fails later, the peer falls back to ZeroMQ after a new
+handshake.
 
-A server may also let its peers on this machine read some of its memory (`hand_over`), if they are
-processes of the same user.
+A server can also share memory, read-only, with processes of the same user on its host
+(`Pipe.share_memory`).
 """
 
 from __future__ import annotations
@@ -32,27 +35,28 @@ from pinfold.transport.queues import PART_BYTES, Lent, Outbox, Shot
 from pinfold.transport.regions import REGIONS_MAX
 
 _HEAD: Final = 4
-"""Each piece follows its length."""
+"""Size of the length prefix of each frame."""
 _EMPTY: Final = bytes(_HEAD)
-"""A piece that comes with a descriptor. Any other empty one is a word that makes no sense."""
+"""An empty frame, which carries a file descriptor. Any other empty frame is invalid."""
 _READ_BYTES: Final = 64 * KIB
 _BUFFER_BYTES: Final = 4 * MIB
-"""What the kernel may hold each way."""
+"""Size of the kernel's socket buffer in each direction."""
 _IOV_MAX: Final = 256
 _REPEATS_MAX: Final = 2
-"""A way is cut when the kernel has repeated itself in vain so often in a row: between near machines
-that takes 0.6 s.
+"""Consecutive unanswered TCP retransmissions after which the path counts as broken.
+
+Between nearby hosts, this takes 0.6 s.
 """
 _KEPT: Final = (
     (socket.TCP_KEEPIDLE, 30),
     (socket.TCP_KEEPINTVL, 10),
     (socket.TCP_USER_TIMEOUT, LIMITS.untaken_ms),
 )
-"""As ZeroMQ's connections are: a firewall forgets those that are silent."""
+"""The same keepalive options as for ZeroMQ, because firewalls drop idle connections."""
 
 
 def listen() -> socket.socket:
-    """A socket under a name of its own. It has no file, and goes with the process."""
+    """Listen on a Unix socket with a random abstract name, which disappears with the process."""
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
     listener.bind(b"\0pinfold/" + os.urandom(16).hex().encode())
     listener.listen(128)
@@ -60,9 +64,9 @@ def listen() -> socket.socket:
 
 
 def listen_plain(address: str) -> socket.socket | None:
-    """A free port beside a server's `tcp://HOST:PORT`.
+    """Listen on a free TCP port of the host in a server's `tcp://HOST:PORT` address.
 
-    None where there is no such way: all goes by ZeroMQ then.
+    Return None if that is impossible. Peers on other hosts then use only ZeroMQ.
     """
     kind, _, place = address.partition("://")
     if kind != "tcp":
@@ -87,8 +91,10 @@ def name_of(listener: socket.socket) -> str:
 
 
 def connect(name: str, route: bytes, frame_bytes_max: int) -> Pipe | None:
-    """None: nobody listens under this name on this machine, or he has no time now, or this process
-    has no descriptor left.
+    """Connect to a server's Unix socket.
+
+    Return None if no server on this host listens under `name`, if its accept queue is full, or if
+    this process has no file descriptor left.
     """
     try:
         near = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
@@ -106,9 +112,9 @@ def connect(name: str, route: bytes, frame_bytes_max: int) -> Pipe | None:
 
 
 def connect_plain(host: str, port: str, route: bytes, frame_bytes_max: int) -> Pipe | None:
-    """As `connect`, to another machine.
+    """Start connecting to a server's direct TCP port. Return None on immediate failure.
 
-    The connection is made while all waits in its outbox (`Pipe.connects`).
+    Messages stay in the outbox until the connection is established (`Pipe.is_connecting`).
     """
     try:
         far = socket.socket(_family(host), socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
@@ -134,21 +140,21 @@ def _advance(parts: list[Any], count: int) -> None:
 
 
 _CREDENTIALS: Final = struct.Struct("3i")
-"""Of the process at the other end: its id, its user, its group."""
+"""Layout of `SO_PEERCRED`: the peer's process ID, user ID and group ID."""
 
 
 class Pipe:
-    """One connection, as its ends are in `sockets.py`.
+    """A direct socket connection, with an interface like that of the sockets in `sockets.py`.
 
-    `over`: it is broken, or the other end has closed it.
+    `is_closed` is true once the connection has failed or either end has closed it.
     """
 
     def __init__(self, near: socket.socket, frame_bytes_max: int) -> None:
         self.is_plain = near.family != socket.AF_UNIX
-        """It goes to another machine, unencrypted."""
+        """Whether this is an unencrypted TCP connection instead of a Unix socket."""
         if not self.is_plain:
             near.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _BUFFER_BYTES)
-        else:  # the kernel finds out by itself what this way needs
+        else:  # the kernel tunes TCP buffer sizes automatically
             near.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             near.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             for option, value in _KEPT:
@@ -158,26 +164,25 @@ class Pipe:
         self.frame_bytes_max = frame_bytes_max + PART_BYTES
         self.over = False
         self.connects = False
-        """Nothing has left yet, for there is no connection."""
+        """Whether the connection is still being established, so that no byte has been sent."""
         self.hopes = False
-        """Nothing has come from the server yet. The first bytes may bring a descriptor of its
-        memory.
+        """Whether the server has sent nothing yet.
+
+        Its first bytes may carry the descriptor of its shared memory.
         """
         self.memory: mmap.mmap | None = None
         self.is_raw = False
-        """The bytes of a run come next, for `read_into`, and not pieces."""
+        """Whether the next bytes are the raw payload of a `WriteRun`, for `read_into`."""
         self.descriptors: list[int] = []
-        """Received from a peer that may share memory, and not yet used."""
+        """Unused file descriptors received from a peer that may share memory."""
         self.unsent = 0
         self._shares = False
-        self._attached: list[int] = []  # descriptors that leave with the next byte
-        self._rest: list[Block] = []  # what the kernel has not taken yet: `unsent` bytes
-        self._read = memoryview(b"")  # what has come and was not given out
-        # A piece that comes in several reads, and how much of it is there.
+        self._attached: list[int] = []  # descriptors to send with the next byte
+        self._rest: list[Block] = []  # the `unsent` bytes, not yet taken by the kernel
+        self._read = memoryview(b"")  # received, but not yet returned
+        # A frame that spans several reads, and the number of its bytes received so far.
         self._large: memoryview | None = None
         self._filled = 0
-
-    # ---- out
 
     @property
     def is_full(self) -> bool:
@@ -185,9 +190,9 @@ class Pipe:
 
     @property
     def is_cut(self) -> bool:
-        """Whether the other machine does not even confirm what was sent.
+        """Whether the remote host has stopped acknowledging TCP segments.
 
-        It does for a process that stands still.
+        A stalled process does not cause this, because its kernel still acknowledges them.
         """
         if not self.is_plain or self.connects:
             return False
@@ -195,34 +200,30 @@ class Pipe:
         return max(repeats, probes) >= _REPEATS_MAX
 
     def begin(self, route: bytes) -> None:
-        """Say who we are, as soon as there is a connection."""
+        """Identify this peer by its routing ID as soon as the connection is established."""
         self.connects = True
         self.stream(route, [], [])
 
     def stream(self, piece: bytes, raw: list[Block], descriptors: list[int]) -> None:
-        """On an idle pipe, send a piece with descriptors, then `raw`.
+        """Send a frame with file descriptors, followed by `raw` bytes. The pipe must be idle.
 
-        Its buffers are in use until they have left, or `own`.
+        The buffers in `raw` stay in use until they are sent or `copy_unsent` is called.
         """
         self._rest, self._attached = [len(piece).to_bytes(_HEAD, "big"), piece, *raw], descriptors
         self.unsent = sum(map(len, self._rest))
         self._send_rest()
 
     def own(self) -> None:
-        """Copy what has not left yet."""
+        """Copy the unsent bytes, so that the caller can reuse its buffers."""
         self._rest = [b"".join(self._rest)]
 
     def pump(self, outbox: Outbox) -> None:
-        """Send what there is room for: first the rest of the last piece, which has left its
-        outbox.
-        """
+        """Send as much as the socket accepts: the rest of the last frame, then the outbox."""
         if self._send_rest() and not self.connects:
             outbox.pump(self.send)
 
     def send(self, shot: Shot) -> bool:
-        """One piece; False when there is no room for it now. What is sent to a broken pipe is
-        lost.
-        """
+        """Send one frame. Return False if the socket is full. A broken pipe discards the frame."""
         if not self._send_rest():
             return False
         parts = [
@@ -244,8 +245,9 @@ class Pipe:
         return True
 
     def hand_over(self, descriptor: int) -> None:
-        """Before anything else is sent, let the other end read the memory behind `descriptor`, if
-        it is of our user.
+        """Let the peer read the memory behind `descriptor`, if the peer runs as the same user.
+
+        Call this before sending anything else.
         """
         near = self.socket
         size = _CREDENTIALS.size
@@ -253,12 +255,12 @@ class Pipe:
             near.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, size)
         )
         if user == os.geteuid():
-            with suppress(OSError):  # it is read by messages then
+            with suppress(OSError):  # on failure, the peer reads through messages
                 socket.send_fds(near, [_EMPTY], [descriptor])
                 self._shares = True
 
     def _send_rest(self) -> bool:
-        """Whether there is nothing left of the last piece."""
+        """Continue sending the last frame, and return whether it has been sent completely."""
         while self._rest:
             try:
                 parts = self._rest[:_IOV_MAX]
@@ -276,10 +278,8 @@ class Pipe:
                 self.connects, self._attached, self.unsent = False, [], self.unsent - sent
         return True
 
-    # ---- in
-
     def receive(self) -> list[memoryview] | None:
-        """One piece; None when there is none."""
+        """Return the next frame in a list, or None if no complete frame has arrived."""
         if self.is_raw:
             return None
         piece = self._next()
@@ -288,12 +288,13 @@ class Pipe:
         return None if piece is None else [piece]
 
     def waits(self) -> bool:
-        """Whether another piece may be there."""
+        """Return whether the read buffer may hold another frame."""
         return len(self._read) >= _HEAD and not self.is_raw
 
     def read_into(self, views: list[memoryview]) -> int:
-        """Fill `views` with the raw bytes that have arrived, and remove what is filled from the
-        list. Returns the byte count.
+        """Fill `views` with the raw bytes that have arrived, and return the byte count.
+
+        The filled part is removed from the list.
         """
         total = 0
         _advance(views, 0)
@@ -334,7 +335,7 @@ class Pipe:
         return None
 
     def _fill(self) -> bool:
-        """Read what has come. Whether that was anything."""
+        """Read from the socket, and return whether any bytes arrived."""
         if self.over:
             return False
         try:

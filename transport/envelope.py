@@ -1,18 +1,17 @@
-"""What travels: a message in its envelope, and the few words that wires say to each other.
+"""The message format: envelopes, and the control messages that transports exchange.
 
-Small envelopes for one peer travel together, in a *parcel*; the blocks of a large payload follow in
-frames of their own:
+Small envelopes for one peer are sent together in a batch (called a parcel in `Limits`). The blocks
+of a large payload follow in separate frames.
 
-    parcel    b"PF" version 0x00, then each envelope behind its length (4 bytes, the highest first)
-    envelope  the class `Envelope` in MessagePack: [source, store, blocks, groups, number, [tag,
-              fields]]
-    tag       the message's class name, out of a closed registry
+    batch     b"PF" version 0x00, then each envelope after its length (4 bytes, big-endian)
+    envelope  `Envelope` in MessagePack: [source, store, blocks, groups, number, [tag, fields]]
+    tag       the message's class name, from a closed registry
     fields    the message without its payload (`core/plain.py`)
 
-The version stands before everything that could depend on it. MessagePack alone decides what bytes
-mean: integers, strings, bytes, lists. No class is named by a peer, nothing in a message can be
-executed, and the registry is made from the type `core.events.Message`, so a message that can be
-sent can be received.
+The version precedes everything that could depend on it. The bytes decode only to MessagePack
+integers, strings, bytes and lists. A peer cannot name an arbitrary class, and no part of a message
+is executed. The registry is built from the type `core.events.Message`, so every message that can be
+sent can also be received.
 """
 
 from __future__ import annotations
@@ -28,26 +27,24 @@ from pinfold.core.plain import payload_fields
 from pinfold.core.requests import Write
 
 VERSION: Final = 9
-"""Rises only for an incompatible change. Peers of one version ignore trailing fields that they do
-not know (`plain.added`).
+"""The protocol version, which rises only for an incompatible change.
+
+Peers of one version ignore unknown trailing fields (`plain.added`).
 """
 OLDEST_VERSION: Final = 8
-"""Servers answer clients of this version in their own format."""
+"""The oldest supported client version. Servers respond to such clients in the old format."""
 
 MAGIC: Final = b"PF"
 PREFIXES: Final = {version: MAGIC + bytes((version, 0)) for version in (OLDEST_VERSION, VERSION)}
 PREFIX: Final = PREFIXES[VERSION]
 
 
-# ---- what wires say to each other
-
-
 @define
 class Hello:
-    """First word of a connection, said again after each reconnection.
+    """The handshake request, sent first on a connection and again after each reconnection.
 
-    `nonce` comes back in the answer, so that an answer to an earlier greeting is not taken for one
-    to this. The version and the store id are those of the envelope.
+    The response echoes `nonce`, so that a response to an earlier handshake is not mistaken for the
+    current one. The protocol version and the store ID are taken from the envelope.
     """
 
     identity: str
@@ -56,10 +53,10 @@ class Hello:
 
 @define
 class Welcome:
-    """You may speak as the identity of the greeting with this nonce.
+    """The handshake response that accepts the identity in the `Hello` with this nonce.
 
-    `near`: where to go on, on the same machine; after a space, perhaps, the port at which others
-    may, without encryption.
+    `near` is the name of the Unix socket for peers on the same host. It may be followed by a space
+    and the unencrypted TCP port for other peers. "" offers no direct socket.
     """
 
     nonce: str
@@ -68,12 +65,12 @@ class Welcome:
 
 @define
 class Reject:
-    """You may not.
+    """The handshake response that rejects a peer.
 
     `reason` is the name of an error: `IdentityTaken`, `WrongStore`, `WrongVersion`, `WrongSource`,
-    `WireBusy`, `UnknownKey`.
+    `WireBusy` or `UnknownKey`.
 
-    `nonce` "" answers a message that came without a greeting.
+    `nonce` is "" if the rejected message arrived without a handshake.
     """
 
     nonce: str
@@ -83,28 +80,28 @@ class Reject:
 
 @define
 class Probe:
-    """Nobody answers it. Whether it could be sent tells if a connection still exists."""
+    """A message without a response, sent to test whether a connection still exists."""
 
 
 @define
 class KeysAsked:
-    """A node asks its directory who may come, unless that is still what `version` names."""
+    """A node's request for the directory's allowlist, unless `version` is still current."""
 
     version: str
 
 
 @define
 class KeysTold:
-    """Who may come: the role of each key."""
+    """The directory's allowlist, as pairs of access key and role."""
 
     roles: tuple[tuple[str, str], ...]
 
 
 @define
 class RunItem:
-    """A write and its block sizes.
+    """One write of a `WriteRun`, with its block sizes.
 
-    `shared`: the region and offset of each block, or () if the bytes follow on the socket.
+    `shared` has the region and offset of each block, or is () if the bytes follow on the socket.
     """
 
     write: Write
@@ -114,10 +111,10 @@ class RunItem:
 
 @define
 class WriteRun:
-    """See `runs.py`.
+    """The header of a batch of writes whose raw bytes follow on a direct socket (see `runs.py`).
 
-    `regions`: all that the node should keep mapped. The descriptors of new ones are attached, in
-    order.
+    `regions` lists all shared memory regions that the node should keep mapped. The descriptors of
+    new regions are attached, in order.
     """
 
     items: tuple[RunItem, ...]
@@ -129,12 +126,13 @@ Control = Hello | Welcome | Reject | Probe | KeysAsked | KeysTold | WriteRun
 
 @define(eq=False)
 class Envelope:
-    """One message with what its sender says about itself: its peer name or address, and the id of
-    its metadata store, "" when that is not known yet.
+    """A message, with the sender's claimed peer name and metadata store ID.
 
-    A small payload is in `blocks`. Of a larger one `groups` has the sizes in bytes of the blocks in
-    each payload frame that follows, and `number` is the message's on its connection, which those
-    frames bear too.
+    `store` is "" if the sender does not know the ID yet.
+
+    A small payload is in `blocks`. For a larger one, `groups` has the block sizes, in bytes, of
+    each payload frame that follows. `number` identifies the message on its connection, and is
+    repeated in the headers of those frames.
     """
 
     source: Peer
@@ -148,16 +146,18 @@ class Envelope:
 MESSAGE_TYPES: Final[dict[str, type]] = {kind.__name__: kind for kind in get_args(Message)}
 CONTROLS: Final = frozenset(get_args(Control))
 TYPES: Final[dict[str, type]] = MESSAGE_TYPES | {kind.__name__: kind for kind in get_args(Control)}
-"""The closed registry: type tag to class."""
+"""The closed registry that maps each type tag to its class."""
 
 FROM_CALLERS: Final = frozenset((Command, *get_args(Query), *get_args(SessionCall)))
-"""What has values in it that people gave. Their types are looked at before it leaves: the other end
-could only be silent.
+"""Message types that contain user-supplied values.
+
+Their field types are validated before sending, because the receiver could not respond to a message
+that it cannot decode.
 """
 
 
 def _payload_field(kind: type) -> str:
-    """The name of the one field that carries buffers, "" for none."""
+    """Return the name of a message type's payload field, or "" if it has none."""
     names = payload_fields(kind)
     if len(names) > 1:
         raise TypeError(f"{kind.__name__} has {len(names)} payload fields; an envelope carries one")

@@ -1,14 +1,14 @@
-"""A wire inside one process, as faulty as one likes and the same on every run.
+"""A deterministic in-process transport with configurable faults.
 
     wire = InprocWire(seed=7, faults=Faults(loss=0.1, delay_ms=(1, 20)))
-    port = wire.port("node/n1")              # a driver's Wire port: port.send(target, message)
-    wire.port("directory/0", handler)        # or with a handler, for `pump`
-    for delivery in wire.due(now): ...       # all that has arrived by `now`, in order of arrival
+    port = wire.port("node/n1")        # a driver's Wire port: port.send(target, message)
+    wire.port("directory/0", handler)  # with a handler, for `dispatch_until`
+    for delivery in wire.deliver_until(now): ...  # in order of arrival
 
-Time is virtual, in milliseconds, and moves only when a caller says so; chance comes from the seed
-alone. Each direction of each link draws from a stream of its own, so that a message more on one
-link changes nothing on the others: a failing run can be shrunk. Nothing here depends on hash order,
-the clock or the Python version (DET-1).
+Time is virtual, in milliseconds, and advances only on request. All randomness comes from the seed.
+Each direction of each link has its own random stream, so an extra message on one link does not
+affect the others, and a failing run can be shrunk. Nothing depends on hash order, the clock or the
+Python version (DET-1).
 """
 
 from __future__ import annotations
@@ -26,26 +26,27 @@ from pinfold.core.ids import Peer
 from pinfold.transport.base import LIMITS, Limits, MisuseError
 
 Handler = Callable[[Peer, Any], None]
-"""Called by `pump` as `handler(source, message)`."""
+"""A callback that `dispatch_until` invokes as `handler(source, message)`."""
 
 
 @define(frozen=True)
 class Faults:
-    """What one direction of a link does to messages.
+    """The faults injected into one direction of a link.
 
-    Chances are from 0 to 1, and are drawn for each message.
+    Probabilities range from 0 to 1, and are drawn for each message.
     """
 
     loss: float = 0.0
     duplicate: float = 0.0
-    """A second one arrives, with a delay of its own."""
+    """Probability that a message also arrives a second time, with an independent delay."""
     reorder: float = 0.0
-    """It is held back for up to `reorder_ms` and overtaken by what was sent later. Otherwise a link
-    keeps its order.
+    """Probability that a message is delayed by up to `reorder_ms`, so that later ones overtake it.
+
+    All other messages on a link stay in order.
     """
     reorder_ms: int = 100
     delay_ms: tuple[int, int] = (0, 0)
-    """Least and most delay; both ends are possible."""
+    """Minimum and maximum delay, both inclusive."""
 
     def __attrs_post_init__(self) -> None:
         if not all(0.0 <= chance <= 1.0 for chance in (self.loss, self.duplicate, self.reorder)):
@@ -59,7 +60,7 @@ PERFECT = Faults()
 
 @define(frozen=True)
 class Delivery:
-    """`message` from `source` arrives at `target` at `at_ms`."""
+    """The arrival of `message` from `source` at `target`, at the time `at_ms`."""
 
     at_ms: int
     source: Peer
@@ -69,18 +70,18 @@ class Delivery:
 
 @define
 class InprocCounters:
-    """`sent + duplicated` equals the sum of the others and what is still in flight."""
+    """Message counters. `sent + duplicated` equals all other fields plus the messages in flight."""
 
     sent: int = 0
     duplicated: int = 0
     delivered: int = 0
     lost: int = 0
     cut: int = 0
-    """Lost to a partition, at sending or on the way."""
+    """Messages lost to a partition, when sent or in flight."""
     unreachable: int = 0
-    """No such peer, or no more when it arrived."""
+    """Messages whose target did not exist, or was removed before they arrived."""
     refused_full: int = 0
-    """`Limits.in_flight_max` was reached."""
+    """Messages refused because `Limits.in_flight_max` was reached."""
 
     def as_dict(self) -> dict[str, int]:
         return {a.name: getattr(self, a.name) for a in attrs.fields(InprocCounters)}
@@ -88,16 +89,16 @@ class InprocCounters:
 
 @define(eq=False)
 class _Link:
-    """One direction between two peers."""
+    """The state of one direction of the link between two peers."""
 
     faults: Faults
     chance: random.Random
     latest_ms: int = 0
-    """No message that keeps the order arrives earlier than this."""
+    """The earliest possible arrival time of the next in-order message."""
 
 
 class Port:
-    """One peer's place at the wire; the driver's `Wire` port."""
+    """One peer's attachment to an `InprocWire`, used as its driver's `Wire` port."""
 
     def __init__(self, wire: InprocWire, name: Peer, handler: Handler | None) -> None:
         self.name = name
@@ -106,19 +107,17 @@ class Port:
         self._unreachable: dict[Peer, None] = {}
 
     def send(self, target: str, message: Any) -> None:
-        """Take one message for one peer. Never blocks; may lose it, as the faults say."""
+        """Send one message to one peer without blocking. Injected faults may lose it."""
         self._wire.send(self.name, target, message)
 
     def unreachable(self) -> list[PeerUnreachable]:
-        """Take the peers to which something could not be delivered since the last call; each
-        once.
-        """
+        """Return each peer for which a delivery has failed since the last call."""
         peers, self._unreachable = self._unreachable, {}
         return [PeerUnreachable(peer) for peer in peers]
 
     @property
     def has_news(self) -> bool:
-        """Whether `unreachable` would tell something."""
+        """Whether `unreachable` would return any peer."""
         return bool(self._unreachable)
 
     def note_unreachable(self, peer: Peer) -> None:
@@ -126,10 +125,10 @@ class Port:
 
 
 class InprocWire:
-    """Connects ports of one process.
+    """A simulated network between ports in one process.
 
-    With `through_codec`, each message is encoded and decoded once on its way, so that what can't
-    cross a real wire doesn't cross this one either (needs msgspec).
+    With `through_codec` (which needs msgspec), each message is encoded and decoded, so that a
+    message that the network transport cannot serialize fails here too.
     """
 
     def __init__(
@@ -144,7 +143,7 @@ class InprocWire:
         self.now_ms = now_ms
         self.counters = InprocCounters()
         self.held_back = 0
-        """How many messages were put on their way to be overtaken (`Faults.reorder`)."""
+        """Number of messages delayed for reordering (`Faults.reorder`)."""
         self._seed = seed
         self._faults = faults
         self._limits = limits
@@ -155,13 +154,10 @@ class InprocWire:
         self._number = 0
         self._cross: Callable[[str, Any], Any] = _through_codec(limits) if through_codec else _as_is
 
-    # ---- peers and links
-
     def port(self, name: str, handler: Handler | None = None) -> Port:
-        """Register a peer.
+        """Register a peer and return its port.
 
-        Raises `MisuseError` when the name is taken: each of two such peers would get some of the
-        messages.
+        Raise `MisuseError` if the name is taken, since two such peers would split the messages.
         """
         if name in self._ports:
             raise MisuseError(f"{name} already has a port")
@@ -169,9 +165,9 @@ class InprocWire:
         return port
 
     def remove(self, name: str) -> None:
-        """The peer is gone; what is on its way to it will not arrive.
+        """Remove a peer, and drop the messages in flight to it.
 
-        A new port of that name is another life.
+        A later port with the same name represents a new process.
         """
         del self._ports[name]
         kept = [entry for entry in self._heap if entry[2].target != name]
@@ -184,27 +180,27 @@ class InprocWire:
         self._link(source, target).faults = faults
 
     def set_all_faults(self, faults: Faults) -> None:
-        """The faults of every link, overrides included: `PERFECT` ends a storm."""
+        """Set the faults of every link, replacing any overrides. `NO_FAULTS` disables them."""
         self._faults = faults
         for link in self._links.values():
             link.faults = faults
 
     def cut(self, one: str, other: str, *, one_way: bool = False) -> None:
-        """Nothing passes between the two any more, or nothing from `one` to `other`; what is on its
-        way there is lost.
+        """Partition two peers, and lose the messages in flight between them.
+
+        With `one_way`, block only the direction from `one` to `other`.
         """
         self._cuts[one, other] = None
         if not one_way:
             self._cuts[other, one] = None
 
     def hold(self, one: str, other: str, until_ms: int) -> None:
-        """What the two say to each other arrives at `until_ms` at the earliest, all at once, in its
-        order.
-        """
+        """Delay new messages between two peers until `until_ms`, then deliver them all in order."""
         for link in (self._link(one, other), self._link(other, one)):
             link.latest_ms = max(link.latest_ms, until_ms)
 
     def heal(self, one: str, other: str) -> None:
+        """End the partition between two peers, in both directions."""
         self._cuts.pop((one, other), None)
         self._cuts.pop((other, one), None)
 
@@ -214,18 +210,16 @@ class InprocWire:
     def _link(self, source: str, target: str) -> _Link:
         link = self._links.get((source, target))
         if link is None:
-            # A string seed is hashed by `random` with SHA-512, not by `hash`: the same under any
+            # `random` hashes a string seed with SHA-512, so the result does not depend on
             # PYTHONHASHSEED.
             chance = random.Random(f"{self._seed} {len(source)} {source} {target}")
             link = self._links[source, target] = _Link(self._faults, chance)
         return link
 
-    # ---- sending
-
     def send(self, source: str, target: str, message: Any) -> None:
-        """Put a message on its way.
+        """Send a message, subject to the link's faults.
 
-        Raises only what the codec raises for a value that can't travel.
+        The only exceptions are the codec's, for a message that cannot be serialized.
         """
         self.counters.sent += 1
         if target not in self._ports:
@@ -235,8 +229,8 @@ class InprocWire:
             self.counters.cut += 1
         else:
             link = self._link(source, target)
-            # Every chance is drawn for every message: so one fault's setting doesn't shift the luck
-            # of the others.
+            # Draw every random number for every message, so that changing one fault's probability
+            # does not shift the random sequence of the others.
             lost, twice = (
                 link.chance.random() < link.faults.loss,
                 link.chance.random() < link.faults.duplicate,
@@ -251,9 +245,9 @@ class InprocWire:
                     self._fly(second, source, target, message)
 
     def _arrival(self, link: _Link) -> tuple[int, bool]:
-        """`(when, whether it keeps the order)`, from three draws.
+        """Return a message's arrival time and whether it stays in order, using three random draws.
 
-        `random()` alone is promised to be the same everywhere.
+        Only `random()` is used, because no other method is stable across Python versions.
         """
         faults = link.faults
         least, most = faults.delay_ms
@@ -285,23 +279,22 @@ class InprocWire:
         if port is not None:
             port.note_unreachable(Peer(target))
 
-    # ---- arriving
-
     @property
     def in_flight(self) -> int:
         return len(self._heap)
 
     @property
     def next_ms(self) -> int | None:
-        """When the next message arrives (it may still be lost to a cut); None when nothing is on
-        its way.
+        """The next arrival time, or None if no message is in flight.
+
+        A partition may still drop that message.
         """
         return self._heap[0][0] if self._heap else None
 
     def deliver_next(self, by_ms: int | None = None) -> Delivery | None:
-        """The next message to arrive, by `by_ms` or however late; time moves to its arrival.
+        """Advance time to the next arrival and return that delivery.
 
-        None when there is none.
+        Return None if no message arrives by `by_ms`. A `by_ms` of None sets no time limit.
         """
         while self._heap and (by_ms is None or self._heap[0][0] <= by_ms):
             at_ms, _, delivery = heappop(self._heap)
@@ -314,19 +307,16 @@ class InprocWire:
         return None
 
     def due(self, now_ms: int) -> list[Delivery]:
-        """Move time to `now_ms` and take everything that has arrived by then, in order of
-        arrival.
-        """
+        """Advance time to `now_ms`, and return the deliveries up to then in order of arrival."""
         arrived = list(iter(lambda: self.deliver_next(now_ms), None))
         self.now_ms = max(self.now_ms, now_ms)
         return arrived
 
     def pump(self, now_ms: int, deliveries_max: int = 1_000_000) -> int:
-        """Call the handlers of everything that arrives by `now_ms`, what they send at once
-        included, one at a time.
+        """Pass each message that arrives by `now_ms` to its handler, and return their number.
 
-        Gives the number of deliveries. Raises `MisuseError` after `deliveries_max` of them: the
-        peers talk in circles.
+        This includes messages that the handlers send. Raise `MisuseError` after `deliveries_max`
+        deliveries, which indicates a livelock.
         """
         count = 0
         while (delivery := self.deliver_next(now_ms)) is not None:
@@ -335,7 +325,9 @@ class InprocWire:
             count += 1
             handler = self._ports[delivery.target].handler
             if handler is None:
-                raise MisuseError(f"{delivery.target} has no handler: use due() or deliver_next()")
+                raise MisuseError(
+                    f"{delivery.target} has no handler: use deliver_until() or deliver_next()"
+                )
             handler(delivery.source, delivery.message)
         self.now_ms = max(self.now_ms, now_ms)
         return count

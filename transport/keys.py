@@ -1,15 +1,16 @@
-"""Who a peer is, by its key: the names that bear one, and the list of those who may come.
+"""Access keys: peer names that embed a public key, and the allowlist.
 
     tcp://10.0.0.1:7400#KEY      client/HOST:PID:7f3a#KEY
 
-With keys each peer's name ends with the public half of its key. A wire takes a name only from a
-connection that has proved to own that half, so whoever sees from whom a message is has the key too,
-and asks the `Guests` what its owner may do. Without keys no name has one, and everybody may come.
+With authentication, each peer's name ends in its public key. The transport accepts a name only from
+a connection that has proved ownership of that key. The receiver of a message can therefore take the
+key from the sender's name, and look up its role in the `Allowlist`. Without authentication, names
+have no key and every peer is admitted.
 
-The directory reads the list from a file, and its nodes ask it for that again and again, so it is
-kept in one place. A node that can't reach its directory goes on with what it was told last. ZeroMQ
-asks whether a key may come when a connection begins, never again: so the wire closes the
-connections of a key that was withdrawn.
+The directory reads the allowlist from a file and its nodes poll the directory, so the list is
+maintained in one place. A node that cannot reach its directory keeps the last list it received.
+ZeroMQ checks a key only when a connection opens, so the transport itself closes the connections of
+a revoked key.
 """
 
 from __future__ import annotations
@@ -25,12 +26,10 @@ from attrs import define, field
 from pinfold.core.ids import Peer
 
 KEY_CHARS: Final = 43
-"""32 bytes, in the letters that may stand in an address."""
+"""Length of a 32-byte key in unpadded URL-safe Base64, which can appear in an address."""
 
 DIRECTORY: Final = "directory"
-"""The role of a directory's key. Nodes know it from the address that they were given, and from
-nowhere else.
-"""
+"""The role of a directory's key. Nodes trust only their configured address for this key."""
 
 
 def text_of(raw: bytes) -> str:
@@ -38,7 +37,7 @@ def text_of(raw: bytes) -> str:
 
 
 def raw_of(key: str) -> bytes:
-    """The 32 bytes of a key. Raises ValueError."""
+    """Decode a key into its 32 bytes. Raise ValueError if it is invalid."""
     raw = urlsafe_b64decode(f"{key}=")
     if len(raw) != 32 or text_of(raw) != key:
         raise ValueError(f"{key!r} is not a valid access key")
@@ -46,7 +45,7 @@ def raw_of(key: str) -> bytes:
 
 
 def key_of(peer: str) -> str:
-    """The key in a peer's name; "" if there is none."""
+    """Return the public key in a peer's name, or "" if the name has none."""
     _, mark, key = peer.rpartition("#")
     return key if mark and len(key) == KEY_CHARS else ""
 
@@ -57,30 +56,30 @@ def without_key(peer: str) -> str:
 
 @define(frozen=True)
 class KeyPair:
-    """A process's own key. `public` is told to everybody, `secret` to nobody."""
+    """A process's access key. `public` is part of its peer name, and `secret` is never sent."""
 
     public: str
     secret: str = field(repr=False)
 
     def name(self, peer: str) -> str:
-        """The name of this peer, with its key."""
+        """Return the peer name with this public key as its suffix."""
         return f"{without_key(peer)}#{self.public}"
 
 
 def identity_of(token: str, key: KeyPair | None) -> str:
-    """The name of a client that connects with this key, or without one.
+    """Return a client's peer name, which shows operators its host and process ID.
 
-    It tells people where its process is.
+    The name ends in the public key, unless `key` is None.
     """
     name = f"client/{os.uname().nodename}:{os.getpid()}:{token}"
     return name if key is None else key.name(name)
 
 
 class Guests:
-    """The role of each key that may come to a server. See the module.
+    """The access keys that a server admits, with the role of each.
 
-    `read` gives the list when it has changed, and None when it has not; a server without it asks
-    the first of its `directories`.
+    `read` returns the list if it has changed, and otherwise None. A server without `read` requests
+    the list from the first of its `directories`.
     """
 
     def __init__(
@@ -91,22 +90,22 @@ class Guests:
         self._read = read
         self._fixed = {key_of(directory): DIRECTORY for directory in directories}
         self.teller = Peer(directories[0]) if directories else None
-        """Who is asked for the list."""
+        """The directory from which the list is requested, or None if there is none."""
         self.roles: dict[str, str] = dict(self._fixed)
         self.version = ""
-        """Names this state of the list."""
+        """A hash of the current list, or "" until a list is loaded."""
         self.look()
 
     def look(self) -> bool:
-        """Read the list again.
+        """Read the list again, and return whether it has changed.
 
-        Whether it has changed. Raises what `read` raises; then the last one counts.
+        Errors of `read` propagate, and leave the previous list in effect.
         """
         found = self._read() if self._read is not None else None
         return found is not None and self.take(found)
 
     def take(self, roles: Mapping[str, str]) -> bool:
-        """This is the list from now on. Whether it is another one."""
+        """Replace the list, and return whether it has changed."""
         lines = sorted(roles.items())
         version = blake2b(repr(lines).encode(), digest_size=16).hexdigest()
         if version == self.version:
@@ -116,9 +115,9 @@ class Guests:
         return True
 
     def is_server(self, peer: str) -> bool:
-        """Whether others connect to it."""
+        """Return whether a peer's key has the role of a directory or node."""
         return self.role_of(peer).partition(":")[0] in (DIRECTORY, "node")
 
     def role_of(self, peer: str) -> str:
-        """What the owner of a peer's key is; "" if it may not come."""
+        """Return the role of a peer's key, or "" if the key is not on the allowlist."""
         return self.roles.get(key_of(peer), "")

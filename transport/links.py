@@ -1,12 +1,15 @@
-"""A connection to a server as its maker sees it: made, greeted, welcomed, lost. Without any socket.
+"""The state machine of an outgoing connection to a server. It performs no I/O.
 
-    CONNECTING -made-> GREETING -Welcome-> UP          messages wait in the outbox until UP
-        |                 |                 |
-        `----- too late, lost or rejected --'--> DOWN | SILENT | REJECTED   messages are refused at once
+    CONNECTING --connected--> HANDSHAKING --Welcome--> UP
+        |                          |                   |
+        `--- timed out, lost or rejected --------------'--> DOWN | SILENT | REJECTED
 
-Each state may still become UP: ZeroMQ tries to connect in every state, and greetings are repeated
-while a connection exists. A server that has been silent for a while is greeted in UP too: the
-kernel takes messages also for a process that stands still.
+Messages wait in the outbox until the link is UP. In DOWN, SILENT and REJECTED they are refused
+immediately.
+
+Every state can still lead to UP: ZeroMQ keeps reconnecting, and the handshake is repeated while a
+connection exists. In UP, the handshake also probes a server that has been silent for a while,
+because the kernel accepts messages even for a stalled process.
 """
 
 from __future__ import annotations
@@ -27,7 +30,7 @@ class LinkState(IntEnum):
     GREETING = 1
     UP = 2
     SILENT = 3
-    """Connected, but a greeting was not answered in time."""
+    """Connected, but the server did not answer a handshake in time."""
     DOWN = 4
     REJECTED = 5
 
@@ -36,44 +39,45 @@ _USABLE: Final = (LinkState.CONNECTING, LinkState.GREETING, LinkState.UP)
 
 
 class Link:
-    """See the module. Times are in ms of the caller's clock."""
+    """The state of one outgoing connection. Times are in milliseconds on the caller's clock."""
 
     def __init__(self, endpoint: Peer, limits: Limits, total: Total, now_ms: int) -> None:
         self.endpoint = endpoint
-        # What the server calls itself; its endpoint may be another way to say the same.
+        # The name that the server reports for itself. `endpoint` may be an alias of this name.
         self.name = ""
         self.state = LinkState.CONNECTING
         self.outbox = Outbox(limits, total)
         self.used_ms = now_ms
         self.lookup: Lookup | None = None
         self.near: Pipe | None = None
-        """The short way; then nothing but greetings goes over ZeroMQ's connection."""
+        """The direct socket, or None. While it exists, ZeroMQ carries only handshakes."""
         self.near_ms = 0
-        """Since when."""
+        """When the direct socket was opened."""
         self.plain_fails = False
-        """The port beside ZeroMQ's can't be reached."""
+        """Whether the server's direct TCP port has proved unreachable."""
         self._limits = limits
         self.was_lost = False
-        """It has been told so since the last welcome."""
-        self._nonce = ""  # of the greeting on the present connection; "" without one
+        """Whether the link has failed since the last `Welcome`."""
+        self._nonce = ""  # of the current connection's handshake; "" if disconnected
         self._greet_ms = 0
-        self._overdue_ms: int | None = now_ms + limits.connect_ms  # None while no answer is awaited
-        self._taken_ms: int | None = None  # since when the identity has been taken
+        # None while no response is awaited.
+        self._overdue_ms: int | None = now_ms + limits.connect_ms
+        self._taken_ms: int | None = None  # time of the first `IdentityTaken`
 
     @property
     def usable(self) -> bool:
-        """Whether messages are taken."""
+        """Whether the link accepts messages for sending."""
         return self.state in _USABLE
 
     def made(self, nonce: str, now_ms: int) -> None:
-        """There is a connection, an earlier one is over; greet next."""
+        """Start the handshake of a new connection, which replaces any earlier one."""
         self._nonce = nonce
         self._greet_ms = now_ms
         self._overdue_ms = now_ms + self._limits.connect_ms
         self.state = LinkState.GREETING
 
     def hello(self, identity: str, now_ms: int) -> Hello | None:
-        """The greeting, when it is time for one (again)."""
+        """Return a `Hello` if a handshake or liveness probe is due, otherwise None."""
         if not self._nonce or now_ms < self._greet_ms:
             return None
         limits, again_ms = self._limits, self._limits.connect_ms
@@ -87,13 +91,13 @@ class Link:
         return Hello(identity, self._nonce)
 
     def heard(self, now_ms: int) -> None:
-        """The peer has said something: if it was welcoming, it need not be greeted for a while."""
+        """Postpone the next liveness probe of an UP link, because the server has responded."""
         if self.state is LinkState.UP:
             self._greet_ms = now_ms + self._limits.heartbeat_ms
             self._overdue_ms = None
 
     def welcomed(self, nonce: str, now_ms: int) -> bool:
-        """Whether the answer is one to the present greeting; then the link is UP."""
+        """Mark the link UP and return True, if `nonce` belongs to the current handshake."""
         if nonce != self._nonce or not nonce:
             return False
         self.state = LinkState.UP
@@ -102,8 +106,9 @@ class Link:
         return True
 
     def rejected(self, reject: Reject, now_ms: int) -> LinkState | None:
-        """The state that the lost link gets; None to go on greeting, because the identity may soon
-        be free.
+        """Return the link's failure state after a `Reject`, or None to keep trying.
+
+        The handshake continues if the `Reject` is stale, or if a taken identity may soon be free.
         """
         if reject.nonce not in ("", self._nonce):
             return None
@@ -119,7 +124,7 @@ class Link:
         return None
 
     def overdue(self, now_ms: int) -> LinkState | None:
-        """The state that the lost link gets if nothing came in time; None if it is not lost."""
+        """Return the link's failure state if it has timed out, otherwise None."""
         if self._overdue_ms is None or now_ms < self._overdue_ms:
             return None
         if self.state is LinkState.CONNECTING:
@@ -127,7 +132,10 @@ class Link:
         return LinkState.SILENT if self.usable else None
 
     def lose(self, state: LinkState) -> tuple[int, bool]:
-        """Nothing can be carried now: `(number of messages given up, whether that is news)`."""
+        """Enter a failure state and clear the outbox.
+
+        Return the number of dropped messages, and whether to report the peer as unreachable.
+        """
         given_up = self.outbox.clear()
         news = self.usable or given_up > 0
         if state is LinkState.DOWN:

@@ -46,14 +46,17 @@ _ANYWHERE: Final = ("tcp://0.0.0.0:", "tcp://[::]:")
 
 
 class Listener(Dialer):
-    """A peer that listens at `bind` and is known to others as `address`: `advertise`, or where it
-    really listens.
+    """A transport that accepts connections at `bind`.
 
-    Port 0 chooses a free one. Loopback is the default; listening on all interfaces needs an
-    `advertise` that others can reach. `memory`: a descriptor of what peers on this machine may
-    read, if they `may_read` it; -1: nothing. With a `key` only `guests` come; what is said to them
-    is encrypted between machines, unless `plain` lets all but the greetings go as they are. Raises
-    `CannotBind`.
+    Peers know it as `address`, which is `advertise`, or else the bound address. Port 0 selects a
+    free port. The default is loopback, and listening on all interfaces requires a reachable
+    `advertise`.
+
+    `memory` is the descriptor of memory to share with same-host peers that `can_read` approves, or
+    -1 for none. With a `key`, only peers on the `allowlist` are admitted, and traffic between hosts
+    is encrypted. If `plain` is set, only handshakes are encrypted.
+
+    Raises `CannotBind` if it cannot listen.
     """
 
     def __init__(
@@ -104,10 +107,8 @@ class Listener(Dialer):
             self._near_name += f" {self._plain.getsockname()[1]}"
             self._selector.listen(self._plain.fileno(), lambda: self._accept_near(self._plain))
         self._coming: dict[int, tuple[Pipe, int]] = {}
-        """Whoever has come the short way and not said who he is, and since when."""
+        """Direct sockets whose peer has not identified itself yet, with their accept times."""
         self._selector.listen(self._listener.fileno(), lambda: self._accept_near(self._listener))
-
-    # ---- to clients
 
     def _send_seat(self, identity: str, envelope: bytes, frames: list[Shot], size: int) -> None:
         seat = self._seats.of(identity)
@@ -169,10 +170,9 @@ class Listener(Dialer):
         self._router.close()
         return left
 
-    # ---- who may come
-
     def _may_come(self, key: str, address: str, since_ms: int) -> bool | None:
-        if key not in self._guests.roles:  # it may have been put on the list just now
+        """Check a key against the allowlist. Return None while a refresh is pending."""
+        if key not in self._guests.roles:  # the key may have been added since the last refresh
             self._guests_ms = 0
             if self._guests.teller is None:
                 self._renew_guests(self._now_ms)
@@ -190,9 +190,10 @@ class Listener(Dialer):
             self._router.gate.answer(self._now_ms)
 
     def _prove(self, source: str) -> None:
-        """Whoever speaks for the first time on a connection owns the key in his name, and it may
-        come. Only servers are named by an address: we connect to it. Raises `UnknownKey`,
-        `WrongSource`.
+        """Check that a new sender owns the key in its name, and that the key is on the allowlist.
+
+        Only a server may use an address as its name, because this process will connect to that
+        address. Raise `UnknownKey` or `WrongSource` on failure.
         """
         key = self._router.last_key()
         if key not in self._guests.roles:
@@ -201,10 +202,7 @@ class Listener(Dialer):
             raise WrongSource(f"key {key} may not identify as {source}")
 
     def _renew_guests(self, now_ms: int) -> None:
-        """Keep the list up to date: read it, or ask the directory for it.
-
-        Who is no longer on it is cut off.
-        """
+        """Reload the allowlist or request it from the directory, and disconnect revoked keys."""
         self._guests_ms = now_ms + (self.limits.guests_ms if self._guests.version else 0)
         try:
             changed = self._guests.look()
@@ -221,7 +219,7 @@ class Listener(Dialer):
             )
 
     def _part(self) -> None:
-        """Close what is open to and from keys that were withdrawn."""
+        """Close the incoming and outgoing connections of revoked keys."""
         for seat in self._seats.all():
             if not self._guests.role_of(seat.identity):
                 self._note(seat.identity, UnknownKey.__name__, "its key has been revoked")
@@ -241,8 +239,6 @@ class Listener(Dialer):
         if not why_not and self._key is not None and not self._guests.role_of(endpoint):
             return "its key is not on the allowlist"
         return why_not
-
-    # ---- from anybody
 
     def _chores(self, now_ms: int) -> None:
         super()._chores(now_ms)
@@ -265,10 +261,10 @@ class Listener(Dialer):
         try:
             near = listener.accept()[0]
         except (BlockingIOError, ConnectionAbortedError):
-            return  # gone again
+            return  # the peer has already disconnected
         except OSError as error:
-            # Who waits at the door is turned away with it, and goes by ZeroMQ, as all others from
-            # now on.
+            # Closing the listener also rejects the peers in its accept queue. They and all later
+            # peers use ZeroMQ.
             self._note(
                 self.name,
                 CannotConnect.__name__,
@@ -284,9 +280,9 @@ class Listener(Dialer):
         self._selector.listen(pipe.fd, lambda: self._seat_near(pipe))
 
     def _seat_near(self, pipe: Pipe) -> None:
-        """Its first word is the routing id of a connection that has greeted.
+        """Attach a direct socket to the admitted peer whose routing ID is its first frame.
 
-        That is known to nobody else.
+        The routing ID authenticates the socket, because no other peer knows the ID.
         """
         said = pipe.receive()
         if said is None and not pipe.over:
@@ -312,16 +308,16 @@ class Listener(Dialer):
     def _read_seat(self, seat: Seat, pipe: Pipe) -> None:
         self._read(pipe, lambda frames: self._take(seat.route, frames))
         if seat.near is not pipe:
-            return  # what was read has closed it
+            return  # handling the input has closed the socket
         if pipe.over:
             self._leave_seat(seat, pipe)
         elif pipe.is_full or seat.outbox.messages:
             self._pump_seat(seat)
 
     def _leave_seat(self, seat: Seat, pipe: Pipe) -> None:
-        """The short way to a peer is over.
+        """Close a peer's direct socket, drop its queued messages and report it unreachable.
 
-        What is sent from now on goes by ZeroMQ, until there is another.
+        Later messages use ZeroMQ, until the peer opens another direct socket.
         """
         seat.near = None
         self._end_near(pipe)
@@ -365,15 +361,17 @@ class Listener(Dialer):
             return None
         if not is_endpoint(source) or source in self._links:
             return source
-        # A server that we have connected to is known by the endpoint that we were given for it,
-        # whatever it calls itself.
+        # If this process also has a link to the sending server, identify the server by that link's
+        # endpoint, which may differ from the server's own name.
         return next(
             (link.endpoint for link, _ in self._links.values() if link.name == source), source
         )
 
     def _greeted(self, route: bytes, envelope: Envelope) -> bool:
-        """Hear a word between wires, or a message that stands for a greeting: True if it is let in.
-        Raises `WrongSource`.
+        """Handle a control message, or a first message that acts as an implicit handshake.
+
+        Return True if the message should be delivered. Raise `WrongSource` or `UnknownKey` if the
+        sender fails authentication.
         """
         source, message = envelope.source, envelope.message
         if isinstance(message, Probe | Welcome | Reject | KeysTold):
@@ -383,8 +381,8 @@ class Listener(Dialer):
             and self._seats.of(source) is not None
             and self._seats.at(route) is None
         ):
-            # ZeroMQ has made this route up: for what is left of a connection that its peer has made
-            # anew.
+            # ZeroMQ generated this routing ID for the remains of a connection that the peer has
+            # since replaced.
             return False
         if self._key is not None:
             self._prove(source)
@@ -437,9 +435,9 @@ class Listener(Dialer):
         self._say(route, reject)
 
     def _say(self, route: bytes, control: Control) -> bool:
-        """Say something to one connection; False when it is gone.
+        """Send a control message on one connection. Return False if the connection is gone.
 
-        Without room it is lost: greetings are repeated anyway.
+        The message is dropped if the socket is full, which is safe because handshakes are retried.
         """
         seat = self._seats.at(route)
         version = self._version if seat is None else seat.outbox.version

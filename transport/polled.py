@@ -1,9 +1,9 @@
-"""What every polled wire has besides its sockets: one owner thread, posts of other threads,
-problems, undeliverable messages.
+"""The socket-independent part of a polled transport.
 
-Sockets of ZeroMQ end the whole process, sooner or later, when two threads or a forked child touch
-them. So the owner is checked on every call, and other threads have exactly three doors: `post`,
-`wake` and `close`.
+It covers thread ownership, messages posted by other threads, problems and failed deliveries.
+
+A ZeroMQ socket eventually crashes the process if two threads or a forked child use it. Every call
+therefore checks the owner thread, and other threads may call only `post`, `wake` and `close`.
 """
 
 from __future__ import annotations
@@ -37,21 +37,25 @@ def monotonic_ms() -> int:
 
 
 class PolledBase(ABC):
-    """See the module. `name` is the source of what is sent; `store_id` "" means: not known yet."""
+    """The base class of polled transports.
+
+    `name` is the source of outgoing messages. `store_id` is "" until the metadata store ID is
+    learned.
+    """
 
     def __init__(self, name: str, store_id: str, limits: Limits) -> None:
         self.name = name
         self.store_id = store_id
         self.limits = limits
         self.counters = Counters()
-        self._news = False  # something for `unreachable` has come since the last poll came back
+        self._news = False  # an event, such as an unreachable peer, should end the poll
         self._woken = False
         self._unreachable: dict[Peer, None] = {}
         self._problems: deque[Problem] = deque(maxlen=limits.problems_max)
         self._message_number = 0
         self._owner = threading.get_ident()
         self._process = os.getpid()
-        self._lock = threading.Lock()  # over all below
+        self._lock = threading.Lock()  # guards the attributes below
         self._posts: deque[tuple[str, Any]] = deque()
         self._knocked = False
         self._wake_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
@@ -66,36 +70,30 @@ class PolledBase(ABC):
 
     @abstractmethod
     def send(self, target: str, message: Any) -> None:
-        """See `base.PolledWire`."""
+        """Queue one message for one peer (see `base.PolledWire`)."""
 
     @abstractmethod
     def close(self) -> int:
-        """See `base.PolledWire`."""
-
-    # ---- for the owner
+        """Close the transport and return the number of unsent messages (see `base.PolledWire`)."""
 
     def unreachable(self) -> list[PeerUnreachable]:
-        """Take the peers to which something could not be delivered since the last call; each
-        once.
-        """
+        """Return each peer for which a delivery has failed since the last call."""
         peers, self._unreachable = self._unreachable, {}
         return [PeerUnreachable(peer) for peer in peers]
 
     def take_problems(self) -> list[Problem]:
-        """Take what was refused since the last call, for the log.
+        """Return the problems recorded since the last call, for logging.
 
-        The oldest are gone if there were many; see the counters.
+        Beyond `problems_max`, the oldest ones are dropped and appear only in the counters.
         """
         problems = list(self._problems)
         self._problems.clear()
         return problems
 
-    # ---- for any thread
-
     def post(self, target: str, message: Any) -> None:
-        """Queue a message for the loop to send; posts of one thread keep their order.
+        """Queue a message from any thread for the loop to send, in order per thread.
 
-        Raises `WireBusy`, `WireClosed`.
+        Raise `WireBusy` if the queue is full, and `WireClosed` if the transport is closed.
         """
         self._check_process()
         with self._lock:
@@ -110,17 +108,15 @@ class PolledBase(ABC):
             os.eventfd_write(self._wake_fd, 1)
 
     def wake(self) -> None:
-        """Make a `poll` that waits come back. Harmless on a closed wire."""
+        """Interrupt a waiting `poll`. Do nothing if the transport is closed."""
         self._check_process()
         with self._lock:
             if not self._closed:
                 self._knocked = True
                 os.eventfd_write(self._wake_fd, 1)
 
-    # ---- inside
-
     def _check(self) -> None:
-        """Checked in every call of the owner. Raises `WireClosed`, `MisuseError`."""
+        """Raise `WireClosed` after closing, and `MisuseError` outside the owner thread."""
         if self._closed:
             raise WireClosed("the transport is closed")
         self._check_process()
@@ -137,14 +133,14 @@ class PolledBase(ABC):
             )
 
     def _take_posts(self) -> list[tuple[str, Any]]:
-        """The messages that other threads have posted.
+        """Remove and return the messages that other threads have posted.
 
-        Only the owner sets `_woken`, here, so no call of `wake` is lost.
+        Only the owner thread sets `_woken`, and only here, so no call of `wake` is lost.
         """
         with self._lock:
             posts, self._posts = list(self._posts), deque()
             self._woken, self._knocked = self._woken or self._knocked, False
-            with suppress(BlockingIOError):  # nobody has written since the last time
+            with suppress(BlockingIOError):  # no thread has signaled since the last read
                 os.eventfd_read(self._wake_fd)
         return posts
 
@@ -152,11 +148,11 @@ class PolledBase(ABC):
         for target, message in self._take_posts():
             try:
                 self.send(target, message)
-            except MisuseError as error:  # of the thread that posted; the loop serves others too
+            except MisuseError as error:  # the posting thread's bug must not stop the loop
                 self._note(target, "MisuseError", str(error))
 
     def _end(self) -> int:
-        """Close the doors for other threads; the number of posts that nobody will send."""
+        """Stop accepting posts from other threads, and return the number of posts discarded."""
         with self._lock:
             self._closed = True
             left = len(self._posts)
@@ -175,10 +171,10 @@ class PolledBase(ABC):
     def _pack(
         self, target: str, message: Any, version: int = VERSION
     ) -> tuple[bytes, list[Shot], int] | None:
-        """A message as its envelope and the frames of a large payload, with its size in bytes.
+        """Return a message's encoded envelope, its payload frames and its total size in bytes.
 
-        None, and a problem, when it is above a limit: a server must not end because somebody asked
-        it for an answer that is too long.
+        If the message exceeds a limit, record a problem and return None. A server must not exit
+        because a peer requested an oversized response.
         """
         number = self._message_number = self._message_number + 1
         try:

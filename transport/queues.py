@@ -1,11 +1,12 @@
-"""The bounded tables behind a wire, without any socket: what waits for a peer, who sits where, what
-has arrived in part.
+"""A transport's bounded tables: outboxes, admitted peers and partially received messages.
 
-ZeroMQ bounds its queues by messages; one message here may be 64 MiB or 60 bytes, so bytes are
-bounded in these. What leaves is a *shot*, a ZeroMQ message of one frame: many small messages, or a
-part of a large one. In one multipart message nothing would leave before the last frame was queued
-and nothing arrive before the last frame was there, which costs a third of the rate. And a socket
-whose connection is made again while somebody reads a multipart message ends the whole process.
+ZeroMQ limits its queues by message count. A message here may have 60 bytes or 64 MiB, so these
+tables also limit bytes. They perform no I/O.
+
+The unit of sending is a single-frame ZeroMQ message, which holds either a batch of small messages
+or a part of a large one. Multipart messages are avoided for two reasons. They are sent only when
+the last frame is queued and delivered only when it arrives, which costs a third of the throughput.
+And a reconnection while a multipart message is being read crashes the process.
 """
 
 from __future__ import annotations
@@ -24,9 +25,9 @@ from pinfold.transport.envelope import PREFIXES, VERSION, Envelope
 
 @define(eq=False)
 class Lent:
-    """A payload frame behind its label, whose blocks are still the caller's.
+    """A payload frame, with its header, whose blocks still belong to the caller.
 
-    It leaves from there at once, or is copied.
+    It must be sent immediately or copied.
     """
 
     parts: list[Block]
@@ -37,21 +38,23 @@ class Lent:
 
 
 Shot = bytes | memoryview | Lent
-"""One ZeroMQ message: a parcel, or a payload frame behind its label."""
+"""One outgoing ZeroMQ message: a batch of envelopes, or a payload frame with its header."""
 
 
 def owned(shot: Shot) -> bytes | memoryview:
+    """Return a frame that does not borrow the caller's buffers, copying them if necessary."""
     return b"".join(shot.parts) if isinstance(shot, Lent) else shot
 
 
 _PARTS_MAX: Final = 512
-"""Of what leaves uncopied: the kernel takes 1,024 at once, and small ones are copied sooner than
-counted.
+"""A frame with this many blocks is copied instead of sent as separate buffers.
+
+The kernel accepts 1,024 buffers per call, and copying small blocks is cheaper than listing them.
 """
 
 PART_MAGIC: Final = b"PP"
 _PART: Final = struct.Struct(">2sBxIQ")
-"""Magic, version, index of the frame from 1, number of the message on its connection."""
+"""A payload frame's header: magic, version, frame index (from 1) and message number."""
 PART_BYTES: Final = _PART.size
 
 
@@ -60,25 +63,30 @@ def pack_part(index: int, number: int, version: int = VERSION) -> bytes:
 
 
 def unpack_part(shot: memoryview) -> tuple[int, int, memoryview] | None:
-    """`(index, number, frame)`; None for what has no label. Raises `BadBytes`."""
+    """Split a payload frame into `(index, number, payload)`.
+
+    Return None for any other frame. Raise `BadBytes` if the header is invalid.
+    """
     if bytes(shot[:2]) != PART_MAGIC:
         return None
     if len(shot) < PART_BYTES or shot[2] not in PREFIXES:
-        raise BadBytes("a frame has an unexpected label")
+        raise BadBytes("a payload frame has an invalid header")
     _, _, index, number = _PART.unpack(shot[:PART_BYTES])
     return index, number, shot[PART_BYTES:]
 
 
 def labelled(payload: list[list[Block]], number: int, version: int = VERSION) -> list[Shot]:
-    """The frames of a large payload."""
+    """Return the frames of a large payload, each with its header."""
     return [
         _behind(pack_part(index, number, version), frame) for index, frame in enumerate(payload, 1)
     ]
 
 
 def _behind(label: bytes, frame: list[Block]) -> Shot:
-    """Blocks that were copied for us alone, with room before them (`headroom` of what they are
-    views of), are sent from where they are. Once: then the room is taken.
+    """Prefix a frame's blocks with a header, without copying them if possible.
+
+    If the blocks fill a private buffer that has `headroom`, the header is written into the headroom
+    and the buffer is sent in place. The headroom can be used only once.
     """
     whole = getattr(frame[0], "obj", None)
     room = getattr(whole, "headroom", 0)
@@ -91,26 +99,24 @@ def _behind(label: bytes, frame: list[Block]) -> Shot:
     return shot
 
 
-# ---- outgoing
-
-
 @define
 class Total:
-    """Over all outboxes of one wire."""
+    """The number of bytes queued in all outboxes of one transport."""
 
     bytes: int = 0
 
 
 class Outbox:
-    """What waits for one peer, in order, whole messages in and shots out."""
+    """The ordered send queue of one peer, which accepts messages and emits frames."""
 
     def __init__(self, limits: Limits, total: Total) -> None:
         self._limits = limits
         self._total = total
-        self._envelopes: list[bytes] = []  # that will leave together
+        self._envelopes: list[bytes] = []  # the batch being built
         self._envelope_bytes = 0
-        self._ended: list[int] = []  # the sizes of the messages that end with them
-        self._shots: deque[tuple[Shot, list[int]]] = deque()  # likewise
+        self._ended: list[int] = []  # sizes of the messages that this batch completes
+        # Each with the sizes of the messages it completes.
+        self._shots: deque[tuple[Shot, list[int]]] = deque()
         self.version = VERSION
         """The protocol version of the peer."""
         self.messages = 0
@@ -118,11 +124,11 @@ class Outbox:
 
     @property
     def has_shots(self) -> bool:
-        """Whether something waits that will not grow any more."""
+        """Whether a finished frame is queued, as opposed to a batch that can still grow."""
         return bool(self._shots)
 
     def put(self, envelope: bytes, frames: list[Shot], size: int) -> bool:
-        """Queue a message of `size` bytes; False, and no change, when a limit would be passed."""
+        """Queue a message of `size` bytes. Return False, with no change, if a limit is exceeded."""
         if (
             self.messages >= self._limits.outbox_messages_max
             or self.bytes + size > self._limits.outbox_bytes_max
@@ -148,8 +154,9 @@ class Outbox:
         return True
 
     def own(self, frames: int) -> None:
-        """Copy what has not left of the last message, of so many frames: its blocks may change from
-        now on.
+        """Copy the last message's unsent frames, so that the caller can reuse its buffers.
+
+        `frame_count` is the number of payload frames in that message.
         """
         shots = self._shots
         for at in range(-min(frames, len(shots)), 0):
@@ -161,7 +168,7 @@ class Outbox:
             self._envelopes, self._envelope_bytes, self._ended = [], 0, []
 
     def pump(self, send: Callable[[Shot], bool]) -> None:
-        """Send all that waits, in order, until `send` says no."""
+        """Send the queued frames in order, until `send` returns False."""
         while self._shots or self._envelopes:
             if not self._shots:
                 self._close_parcel()
@@ -174,7 +181,7 @@ class Outbox:
             self._total.bytes -= sum(ended)
 
     def clear(self) -> int:
-        """Give everything up; the number of messages that had not left as a whole."""
+        """Drop everything queued, and return the number of messages not completely sent."""
         given_up = self.messages
         self._close_parcel()
         self._shots.clear()
@@ -183,20 +190,17 @@ class Outbox:
         return given_up
 
 
-# ---- who sits where
-
-
 class Tracker(Protocol):
-    """ZeroMQ's word about a frame that it has not copied."""
+    """ZeroMQ's handle for a zero-copy frame. `done` is true once ZeroMQ has released the frame."""
 
     @property
     def done(self) -> bool: ...
 
 
 class Untaken:
-    """Large frames that ZeroMQ holds for one connection.
+    """A byte limit on the large frames that ZeroMQ holds for one connection.
 
-    It bounds their number only, and they may be of many MiB.
+    ZeroMQ limits only the number of frames, and each can have many MiB.
     """
 
     def __init__(self, limits: Limits) -> None:
@@ -216,30 +220,29 @@ class Untaken:
 
 @define(eq=False)
 class Seat:
-    """One admitted peer: its identity, and the routing id of the connection that may speak for
-    it.
-    """
+    """An admitted peer's incoming connection, with its identity and ZeroMQ routing ID."""
 
     identity: str
     route: bytes
     outbox: Outbox
     untaken: Untaken
     near: Any = None
-    """The short way to it (`near.Pipe`), if there is one."""
+    """The peer's direct socket (`direct.Pipe`), or None."""
     nonce: str = ""
-    """Of its last greeting. With another one it has left the short way, whatever our end of that
-    says.
+    """The nonce of the peer's last handshake.
+
+    A new nonce means that the peer has abandoned its direct socket, even if this end looks open.
     """
 
 
 class Seats:
-    """Who has greeted on which connection.
+    """The admitted incoming connections, by routing ID and by client identity.
 
-    A client's identity has one connection; servers are answered at their addresses, and may have
-    several.
+    A client identity has one connection. A server may have several, because responses go to its
+    address.
 
-    A peer chooses its routing id at random, once in its life, and tells it to nobody else. So a
-    connection with a known routing id is the same life of the same peer, reconnected.
+    Each process chooses its routing ID once, at random, and keeps it secret from other peers. A
+    connection with a familiar routing ID is therefore a reconnection of the same process.
     """
 
     def __init__(self, limits: Limits, total: Total) -> None:
@@ -263,11 +266,11 @@ class Seats:
     def admit(
         self, identity: str, route: bytes, connected: Callable[[bytes], bool]
     ) -> tuple[str, str]:
-        """Give `identity` to the connection `route`, or say why not: `(name of an error, detail)`,
-        `("", "")` for yes.
+        """Bind `identity` to the connection with this routing ID.
 
-        `connected` tells whether a routing id still has a connection; a holder without one has
-        left, and is replaced.
+        Return `("", "")` on success, and otherwise an error name and a detail. `is_connected` tests
+        whether a routing ID still has a connection. A disconnected holder of the identity is
+        replaced.
         """
         sitting = self._by_route.get(route)
         if sitting is not None:
@@ -296,13 +299,10 @@ class Seats:
         return "", ""
 
     def leave(self, seat: Seat) -> int:
-        """The connection is gone; gives the number of messages that waited for it."""
+        """Remove a closed connection, and return the number of its queued messages."""
         if self._by_route.pop(seat.route, None) is not None:
             self._by_identity.pop(seat.identity, None)
         return seat.outbox.clear()
-
-
-# ---- incoming
 
 
 @define(eq=False)
@@ -315,12 +315,12 @@ class _Partial:
 
 
 class Assembler:
-    """Messages of which the envelope has come and the payload is coming: at most one per
-    connection, bounded in bytes and time.
+    """Reassembles messages whose payload frames follow their envelope.
 
-    A connection delivers in order and without gaps while it lives, so a frame that is not the next
-    one, or another envelope that announces a payload, means that the connection was lost in
-    between: what is there is dropped and counted.
+    Each connection has at most one partial message, and these are bounded in bytes and time. A live
+    connection delivers frames in order and without gaps. An unexpected frame, or another envelope
+    that declares a payload, therefore means that the connection was interrupted. The partial
+    message is then dropped and counted.
     """
 
     def __init__(self, limits: Limits, counters: Counters) -> None:
@@ -330,9 +330,7 @@ class Assembler:
         self._bytes = 0
 
     def begin(self, connection: Hashable, source: str, envelope: Envelope, now_ms: int) -> None:
-        """Expect the payload of `envelope`. Raises `Oversize` when too much is incomplete
-        already.
-        """
+        """Start collecting an envelope's payload. Raise `Oversize` above `assembly_bytes_max`."""
         self.drop(connection)
         payload_bytes = sum(map(sum, envelope.groups))
         if self._bytes + payload_bytes > self._limits.assembly_bytes_max:
@@ -348,9 +346,9 @@ class Assembler:
     def add(
         self, connection: Hashable, index: int, number: int, frame: memoryview
     ) -> tuple[str, Any] | None:
-        """Take a payload frame; `(source, message)` when it was the last.
+        """Add a payload frame. Return `(source, message)` if it was the last, otherwise None.
 
-        Raises `BadBytes` for a frame of a wrong size.
+        Raise `BadBytes` if the frame does not have the declared size.
         """
         partial = self._partials.get(connection)
         if partial is None or (index, number) != (len(partial.frames) + 1, partial.envelope.number):
@@ -358,7 +356,8 @@ class Assembler:
             self.drop(connection)
             return None
         announced = sum(partial.envelope.groups[len(partial.frames)])
-        # Before it is kept: the limit on incomplete messages goes by what was announced.
+        # Check the size before keeping the frame, because `assembly_bytes_max` counts declared
+        # sizes.
         if frame.nbytes != announced:
             self.drop(connection)
             raise BadBytes(f"expected a payload frame of {announced} bytes, got {frame.nbytes}")
@@ -370,13 +369,13 @@ class Assembler:
         return partial.source, partial.envelope.message
 
     def drop(self, connection: Hashable) -> None:
-        """Whatever has come of a message on this connection is void."""
+        """Discard a connection's partial message, if any, and count it as incomplete."""
         if connection in self._partials:
             self._counters.incomplete += 1
             self._forget(connection)
 
     def sweep(self, now_ms: int) -> None:
-        """Drop what has not been completed in time."""
+        """Drop the partial messages that have timed out."""
         for connection in [
             c for c, partial in self._partials.items() if partial.until_ms <= now_ms
         ]:

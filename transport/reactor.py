@@ -1,6 +1,4 @@
-"""The event loop of a socket transport: wait, read what has arrived, and decode it into
-messages.
-"""
+"""The event loop of a socket transport, which waits for input and decodes it into messages."""
 
 from __future__ import annotations
 
@@ -27,20 +25,20 @@ from pinfold.transport.sockets import Dealer, Router, Selector
 
 _CHORE_MS: Final = 50
 _RETRY_MS: Final = 1
-"""A ROUTER can't say when one peer's pipe has room again, so a backlog is tried this often."""
+"""Retry interval for a backlog. A ROUTER socket cannot signal that one peer's queue has space."""
 
 Connection = str | bytes
-"""The endpoint of a link that we have made, or the route of a peer that has connected to us."""
+"""A connection's key: the endpoint if it is outgoing, or the routing ID if it is incoming."""
 
 
 class Reactor(PolledBase):
-    """Subclasses own the connections."""
+    """The polling and decoding loop of a socket transport. Subclasses own the connections."""
 
     def __init__(self, name: str, store_id: str, limits: Limits) -> None:
         super().__init__(name, store_id, limits)
         self.ready_fds: tuple[int, ...] = ()
-        """Those of the last poll's `fds` that can be read."""
-        self._version = VERSION  # of the parcel that is being read
+        """The readable descriptors among the `fds` of the last poll."""
+        self._version = VERSION  # protocol version of the batch being read
         self._assembler = Assembler(limits, self.counters)
         self._inbox: list[tuple[Peer, Any]] = []
         self._selector = Selector()
@@ -50,23 +48,27 @@ class Reactor(PolledBase):
 
     @abstractmethod
     def _leave(self) -> bool:
-        """Send what is queued. True if some of it must be retried soon."""
+        """Send the queued messages. Return True if some must be retried soon."""
 
     @abstractmethod
     def _chores(self, now_ms: int) -> None:
-        """Run the timers."""
+        """Handle timeouts and other periodic connection maintenance."""
 
     @abstractmethod
     def _admit(self, connection: Connection, envelope: Envelope) -> Peer | None:
-        """The sender of a message, or None if the transport has consumed it. Raises `PeerError`."""
+        """Return a message's sender, or None if the transport has consumed the message.
+
+        Raise `PeerError` to refuse the message.
+        """
 
     @abstractmethod
     def _refuse(self, connection: Connection, error: PeerError) -> None:
-        """Handle invalid input."""
+        """Handle invalid input from a peer."""
 
     def poll(self, timeout_ms: int, fds: Sequence[int] = ()) -> list[tuple[Peer, Any]]:
-        """As `base.PolledWire.poll`. Raises `IdentityTaken` once that is certain, and
-        `WireClosed`.
+        """Wait for messages and return them (see `base.PolledWire`).
+
+        Raise `IdentityTaken` once the identity conflict is certain, and `WireClosed` after a close.
         """
         self._check()
         self._selector.watch(tuple(fds))
@@ -93,9 +95,10 @@ class Reactor(PolledBase):
         return inbox
 
     def _turn(self, until_ms: int) -> None:
-        """One round: let go what was sent, wait for anything, handle what is ready, each for a
-        bounded time, then the timers. In this order: if this process has stood still, what its
-        peers have said meanwhile is heard before they count as silent.
+        """Run one iteration: flush the outboxes, wait, read each ready socket, and run the timers.
+
+        Reading each socket takes a bounded time. The timers run last so that, after this process
+        has stalled, it reads its peers' messages before it can consider the peers silent.
         """
         retry = self._leave()
         wait_ms = 0
@@ -111,7 +114,7 @@ class Reactor(PolledBase):
             self._chores(self._now_ms)
 
     def _read(self, ends: Dealer | Router | Pipe, take: Callable[[Any], None]) -> None:
-        """Take what has come at one socket, for a bounded time."""
+        """Pass the input of one socket to `handle`, for a bounded time."""
         self._now_ms = monotonic_ms()
         until_ms = self._now_ms + self.limits.turn_ms
         for _ in range(self.limits.poll_batch):
@@ -125,13 +128,13 @@ class Reactor(PolledBase):
             if self._now_ms > until_ms:
                 break
         if isinstance(ends, Pipe) and ends.waits():
-            # The kernel has nothing more to tell of what was read already.
+            # epoll will not report frames that are already in the pipe's read buffer.
             self._selector.used(ends.fd)
 
     def _take(self, connection: Connection, frames: list[memoryview]) -> None:
-        """One ZeroMQ message.
+        """Decode one ZeroMQ message.
 
-        An envelope that is refused does not take the others of its parcel with it.
+        A refused envelope does not affect the other envelopes in its batch.
         """
         self.counters.bytes_received += sum(map(len, frames))
         self._version = VERSION

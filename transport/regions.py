@@ -1,8 +1,8 @@
-"""Client memory that a node on the same host can read, so that storing from it takes one copy.
+"""Client memory that a node on the same host can read, so that a put needs only one copy.
 
-A region is a memfd sealed against shrinking: reading a truncated mapping would kill the node. The
-node maps it read-only and verifies its own copy, so a client that changes the bytes meanwhile only
-fails its own write.
+A region is a memfd sealed against shrinking, because reading a truncated mapping would crash the
+node. The node maps it read-only and verifies its own copy, so a client that changes the bytes
+meanwhile only fails its own write.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from pinfold.transport.base import BadBytes
 from pinfold.transport.buffers import address_of
 
 REGIONS_MAX: Final = 64
-"""Regions per connection. Blocks in further ones go through the socket."""
+"""Maximum regions per connection. Blocks in further regions are sent through the socket."""
 
-# Spelled out because Pythons built against an old libc, such as conda-forge's, lack them.
+# Defined here because Python builds for an old libc, such as conda-forge's, lack these constants.
 _ADD_SEALS, _GET_SEALS, _SEAL_SHRINK, _CLOEXEC_AND_SEALABLE = 1033, 1034, 2, 3
 
 
@@ -71,7 +71,7 @@ def shared_buffer(size_bytes: int) -> memoryview:
 
 
 def locate(block: Any) -> tuple[Region, int] | None:
-    """The region that contains a flat buffer, and the buffer's offset in it."""
+    """Return the shared region that contains a flat buffer and the offset in it, or None."""
     address = address_of(block)
     for reference in LIVE.valuerefs():
         region = reference()
@@ -83,10 +83,10 @@ def locate(block: Any) -> tuple[Region, int] | None:
 def map_region(descriptor: int, own: int) -> memoryview:
     """Map a client's region read-only and close its descriptor.
 
-    `own` is any memfd of this process. Raises `BadBytes`.
+    `own_memfd` is any memfd of this process. Raise `BadBytes` if the region is unsafe to map.
     """
     try:
-        # Reading a hole in huge pages can raise SIGBUS.
+        # Accept only an ordinary memfd, because reading a hole in huge pages can raise SIGBUS.
         is_plain = os.fstat(descriptor).st_dev == os.fstat(own).st_dev
         if not (is_plain and fcntl.fcntl(descriptor, _GET_SEALS) & _SEAL_SHRINK):
             raise BadBytes("shared memory must be a memfd sealed against shrinking")

@@ -14,33 +14,36 @@ from threading import Thread
 from typing import Final
 
 REFRESH_MS: Final = 500
-"""Minimum interval between lookups of a server that is unreachable."""
+"""Minimum interval between DNS lookups of an unreachable server."""
 _NAMED: Final = re.compile(r"tcp://(?![\d.]+:)(\w[\w.-]*):(\d+)")
 
 
 class Resolver:
-    """Decides where connections go.
+    """Maps server addresses to the addresses that connections use.
 
-    The chaos kit replaces `Resolver.current` to route them through its relay.
+    Chaos tests replace `Resolver.current` to route connections through their relay.
     """
 
     current: Resolver
 
     def lookup_for(self, address: str) -> Callable[[], str] | None:
-        """A blocking function that returns the numeric form of `address` or raises OSError.
+        """Return a blocking function that resolves `address` to numeric form or raises OSError.
 
-        None if it needs no lookup.
+        Return None if the address needs no lookup.
         """
         named = _NAMED.fullmatch(address)
         if named is None:
             return None
         host, port = named.groups()
-        return lambda: (
-            f"tcp://{socket.getaddrinfo(host, None, socket.AF_INET, socket.SOCK_STREAM)[0][4][0]}:{port}"
-        )
+
+        def resolve_address() -> str:
+            results = socket.getaddrinfo(host, None, socket.AF_INET, socket.SOCK_STREAM)
+            return f"tcp://{results[0][4][0]}:{port}"
+
+        return resolve_address
 
     def direct_sockets(self, address: str, name: str, port: str) -> tuple[str, str]:
-        """Which to use of the Unix socket and the TCP port that the server at `address` offers."""
+        """Return the Unix socket name and TCP port to use, given those that a server offers."""
         return name, port
 
 
@@ -48,9 +51,9 @@ Resolver.current = Resolver()
 
 
 class Lookup:
-    """The repeated lookups of one server, at most one at a time.
+    """Repeated background DNS lookups of one server, at most one at a time.
 
-    `address` is the last result: a failure does not erase it.
+    `address` is the last successful result, or "" before the first.
     """
 
     def __init__(self, resolve: Callable[[], str], notify: Callable[[], None]) -> None:

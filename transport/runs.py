@@ -1,6 +1,6 @@
-"""A run of writes on a direct socket: one `WriteRun` envelope, then the raw bytes of its blocks.
+"""Write runs: batches of writes on a direct socket, as a `WriteRun` header and raw block bytes.
 
-The bytes leave from the caller's buffers and arrive where the node wants them, normally in the
+The bytes are sent from the caller's buffers and received where the node chooses, normally in the
 reserved DRAM slots. Blocks in a shared region (`regions.py`) do not pass through the socket at all.
 """
 
@@ -22,8 +22,9 @@ from pinfold.transport.regions import LIVE, REGIONS_MAX, Region, locate, map_reg
 
 RUN_WRITES_MAX: Final = 128
 HOLD_MS: Final = 50
-"""How long complete writes wait for the rest of their run. Delivered together, they share one
-report and one commit.
+"""How long received writes wait for the rest of their `WriteRun`.
+
+Writes that are delivered together share one report and one commit.
 """
 
 _DISCARD: Final = memoryview(bytearray(MIB // 4))
@@ -31,11 +32,10 @@ _DISCARD: Final = memoryview(bytearray(MIB // 4))
 
 @define(eq=False)
 class Destination:
-    """Where the bytes of one write go. `views` are filled in order, and `data` becomes the write's
-    payload.
+    """The buffers that receive the bytes of one write.
 
-    `is_valid` is called before every socket read. Once it is false, the remaining bytes are
-    discarded and the payload is empty.
+    `views` are filled in order, and `data` becomes the write's payload. `is_valid` is called before
+    every socket read. Once it is false, the remaining bytes are discarded and the payload is empty.
     """
 
     views: list[memoryview]
@@ -44,27 +44,29 @@ class Destination:
 
 
 Sink = Callable[[Peer, Write, Sequence[int], int], Destination | None]
-"""Chooses the destination from the sender, the write, its block sizes and the ms that the run has
-waited. None: not yet.
+"""A callback that chooses a write's destination, or returns None to make the write wait.
+
+Its arguments are the sender, the write, the block sizes and the milliseconds that the `WriteRun`
+has waited.
 """
 
 
 def private_buffers(
     source: Peer, write: Write, sizes: Sequence[int], waited_ms: int
 ) -> Destination:
-    """The default sink."""
+    """Allocate a new buffer for each block of a write. This is the default `Sink`."""
     views = [memoryview(bytearray(size)) for size in sizes]
     return Destination(views, tuple(views))
 
 
 class RunSender:
-    """The client's end of one direct socket."""
+    """Sends write runs on the client's end of one direct socket."""
 
     def __init__(self, pipe: Pipe) -> None:
         self.pipe = pipe
-        self._regions: list[int] = []  # that the node has mapped
-        self._attached: list[Region] = []  # keeps their descriptors open until they have left
-        # By token: the bytes of the last run that follow this write.
+        self._regions: list[int] = []  # numbers of the regions that the node has mapped
+        self._attached: list[Region] = []  # keeps their descriptors open until they are sent
+        # For each write's token, the number of bytes that follow the write in the last `WriteRun`.
         self._behind: dict[str, int] = {}
 
     def has_freed_regions(self) -> bool:
@@ -76,7 +78,7 @@ class RunSender:
         return token in self._behind and self.pipe.unsent > self._behind[token]
 
     def reclaim(self, token: str) -> None:
-        """Stop using the caller's buffers for this write."""
+        """Stop using the caller's buffers for the write with this token."""
         if self.is_sending(token):
             self.pipe.own()
             self._behind = {}
@@ -88,9 +90,9 @@ class RunSender:
         *,
         share: bool,
     ) -> int:
-        """Start a run on an idle pipe, and return its size on the socket.
+        """Start sending a `WriteRun` on an idle pipe, and return its size on the socket.
 
-        Raises what `encode` raises; nothing is sent then.
+        If `encode` raises, the error propagates and nothing is sent.
         """
         regions = [number for number in self._regions if number in LIVE]
         items, stream, attached, ends, total = [], list[Block](), list[Region](), {}, 0
@@ -120,14 +122,17 @@ class RunSender:
 
 
 class RunReceiver:
-    """The node's end of one direct socket. `memory` is a memfd of the node."""
+    """Receives write runs on the node's end of one direct socket.
+
+    `memory` is any memfd of the node.
+    """
 
     def __init__(self, pipe: Pipe, source: Peer, limits: Limits, memory: int) -> None:
         self.pipe = pipe
         self.source = source
         self.items: deque[RunItem] = deque()
         self.is_paused = False
-        """The sink has no destination for the next write, so the socket is not read."""
+        """Whether reading is paused because the sink has no destination for the next write."""
         self.active_ms = 0
         """When the sender last made progress or was held up by the sink."""
         self._limits = limits
@@ -138,7 +143,10 @@ class RunReceiver:
         self._delivered_ms = self._begun_ms = 0
 
     def begin(self, run: WriteRun, now_ms: int) -> None:
-        """Raises `BadBytes` or `Oversize`, after which the socket is unusable."""
+        """Validate a `WriteRun` header and start receiving its writes.
+
+        Raise `BadBytes` or `Oversize` for an invalid header, after which the socket is unusable.
+        """
         if self.items:
             raise BadBytes("a run began before the previous one ended")
         if len(run.items) > RUN_WRITES_MAX or len(run.regions) > REGIONS_MAX:
@@ -178,7 +186,7 @@ class RunReceiver:
         return map_region(self.pipe.descriptors.pop(0), self._memory)
 
     def receive(self, sink: Sink, now_ms: int) -> list[Write]:
-        """Read what has arrived, and return the writes that are due for delivery."""
+        """Read the bytes that have arrived, and return the writes that are due for delivery."""
         while self.items and self._receive(self.items[0], sink, now_ms):
             self._complete.append(self.items.popleft().write)
         if self.items and not self.is_paused and now_ms - self._delivered_ms < HOLD_MS:
@@ -187,6 +195,7 @@ class RunReceiver:
         return complete
 
     def _receive(self, item: RunItem, sink: Sink, now_ms: int) -> bool:
+        """Continue receiving one write's payload, and return whether it is complete."""
         if item.shared:
             places = zip(item.shared, item.sizes, strict=True)
             item.write.data = tuple(

@@ -1,7 +1,4 @@
-"""The transport of a server.
-
-It receives runs of writes, and gives its owner the means for flow control.
-"""
+"""The transport of a server, which also receives write runs and provides flow control."""
 
 from __future__ import annotations
 
@@ -19,18 +16,18 @@ from pinfold.transport.reactor import Connection
 from pinfold.transport.runs import RunReceiver, Sink, private_buffers
 
 STALL_MS = 2_000
-"""How long a silent sender keeps its connection, and so its buffer, while others wait for one."""
+"""How long a stalled sender keeps its connection and buffer while other senders need a buffer."""
 
 
 class ServerWire(Listener):
-    """A `Listener`, with the same arguments, that also accepts runs (`runs.py`).
+    """A `Listener`, with the same arguments, that also receives write runs (`runs.py`).
 
-    Their writes come out of `poll` one by one.
+    `poll` returns the writes of a run as individual messages.
     """
 
     sink: Sink | None = None
     reports_sending = False
-    """Whether `poll` also returns when responses have left, so that the owner can produce more."""
+    """Whether `poll` also returns after responses were sent, so that the loop can produce more."""
 
     @cached_property
     def _receivers(self) -> dict[Pipe, RunReceiver]:
@@ -44,10 +41,8 @@ class ServerWire(Listener):
     def _sending(self) -> dict[str, Seat]:
         return {}
 
-    # ---- flow control
-
     def unsent(self) -> dict[str, int]:
-        """Bytes of responses that wait, by client."""
+        """Return the size of the unsent responses of each client."""
         sizes = {
             name: seat.outbox.bytes + (seat.near.unsent if seat.near else 0)
             for name, seat in self._sending.items()
@@ -57,7 +52,7 @@ class ServerWire(Listener):
         return sizes
 
     def receiving(self) -> dict[Peer, str]:
-        """The token of the write that each client is sending."""
+        """Return the token of the write that each client is currently sending."""
         return {
             each.source: each.items[0].write.token
             for each in self._receivers.values()
@@ -65,7 +60,7 @@ class ServerWire(Listener):
         }
 
     def shed(self, client: str) -> None:
-        """Drop the responses that wait for a client listed by `unsent`."""
+        """Drop the queued responses of a client that `unsent_bytes` lists."""
         seat = self._sending.pop(client)
         self.counters.abandoned += seat.outbox.clear()
         if seat.near is not None:
@@ -78,8 +73,6 @@ class ServerWire(Listener):
             self._sending[seat.identity] = seat
         if self.reports_sending and (seat.outbox.bytes < before or not before):
             self._news = True
-
-    # ---- runs
 
     def _admit(self, connection: Connection, envelope: Envelope) -> Peer | None:
         source = super()._admit(connection, envelope)
@@ -125,14 +118,15 @@ class ServerWire(Listener):
             left = len(self._receivers[pipe].items)
             self._read_seat(seat, pipe)
             if pipe in self._paused and len(self._receivers[pipe].items) != left:
-                self._paused[pipe] = self._paused.pop(pipe)  # it has had its turn
+                self._paused[pipe] = self._paused.pop(pipe)  # move to the end, for round-robin
         return super()._leave()
 
     def _chores(self, now_ms: int) -> None:
         super()._chores(now_ms)
         for pipe, receiver in list(self._receivers.items()):
             if receiver.items:
-                self._selector.used(pipe.fd)  # delivers the complete writes of a stalled run
+                # The next read delivers a stalled run's complete writes.
+                self._selector.used(pipe.fd)
                 if now_ms - receiver.active_ms >= (
                     STALL_MS if self._paused else self.limits.assembly_ms
                 ):

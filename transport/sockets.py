@@ -1,19 +1,23 @@
-"""ZeroMQ, and nothing else: the sockets that the wires of `transport/zmq.py` use. The only module
-that imports the library.
+"""Wrappers for the ZeroMQ sockets of the network transport. Only this module imports ZeroMQ.
 
-Why the sockets have these options. ROUTER_MANDATORY: else a ROUTER drops what it can't deliver and
-reports success. NOBLOCK everywhere: else a full pipe to a peer that then dies blocks for ever.
-LINGER at creation: else shutdown waits for a dead peer without limit. IMMEDIATE: nothing is queued
-for a connection that doesn't exist, and nothing stale reaches a restarted server. ROUTER_HANDOVER:
-a known route (a secret random number) is the same peer, reconnected, though its old connection may
-still look alive. `queues.Seats`, not ZeroMQ, decides which peer may speak for which identity.
+Reasons for the socket options:
 
-Two things of ZeroMQ end the whole process by an assertion, and are not used. Its heartbeats do when
-a connection breaks while the queue of received messages is full (libzmq 3937, 4364, 4767): `links`
-greets instead, and TCP_MAXRT finds machines that are gone. Messages of several frames do when their
-connection is made again between two frames: each of ours has one, after the route. A hostile peer
-can still bring the first about: it fills the queue, sends a PING of ZeroMQ's and resets the
-connection.
+- ROUTER_MANDATORY: otherwise a ROUTER drops an undeliverable message and reports success.
+- NOBLOCK on every call: otherwise a send blocks forever if the pipe is full and the peer dies.
+- LINGER, set at creation: otherwise shutdown waits indefinitely for a dead peer.
+- IMMEDIATE: nothing is queued without a connection, so no stale message reaches a restarted server.
+- ROUTER_HANDOVER: a routing ID is a random secret, so a repeated one is the same peer reconnecting,
+  even if its old connection still looks alive. `queues.InboundTable`, not ZeroMQ, decides which
+  peer may use which identity.
+
+Two ZeroMQ features can abort the process with an assertion, and are not used:
+
+- Heartbeats abort if a connection breaks while the receive queue is full (libzmq issues 3937, 4364
+  and 4767). Instead, `links` repeats the handshake and TCP_MAXRT detects dead hosts. A hostile peer
+  can still cause this abort by filling the queue, sending a ZeroMQ PING and resetting the
+  connection.
+- Multipart messages abort if the connection is reestablished between two frames. Each message
+  therefore has one frame, apart from the routing ID.
 """
 
 from __future__ import annotations
@@ -40,22 +44,19 @@ from pinfold.transport.queues import PART_BYTES, Shot, Untaken, owned
 _Socket = zmq.Socket[bytes]
 
 _COPY_BELOW: Final = 64 * 1024
-"""Copying a small frame costs less than handing over its memory."""
+"""Frames below this size are copied, which is cheaper than a zero-copy send."""
 _FRAMES_MAX: Final = 2
-"""Of one ZeroMQ message, without its route; ours have one."""
+"""Maximum frames kept of one ZeroMQ message, excluding the routing ID. Valid messages have one."""
 
 
 class NoRoute(Exception):
-    """The connection for this route no longer exists. Internal to this package."""
-
-
-# ---- one context per process
+    """The connection with this routing ID no longer exists. Internal to this package."""
 
 
 class _Contexts:
-    """The context of this process, from its first wire to its last.
+    """A reference-counted ZeroMQ context, shared by the transports of one process.
 
-    Ending it waits for what lingers, which is bounded.
+    Terminating the context waits a bounded time for lingering messages.
     """
 
     def __init__(self) -> None:
@@ -63,7 +64,7 @@ class _Contexts:
         self._process = 0
         self._users = 0
         self._context: zmq.Context[_Socket] | None = None
-        # Of a parent process: never to be touched, not even by the garbage collector.
+        # Contexts inherited through a fork. They must never be used or garbage-collected.
         self._inherited: list[object] = []
 
     def acquire(self) -> zmq.Context[_Socket]:
@@ -72,7 +73,7 @@ class _Contexts:
                 if self._context is not None:
                     self._inherited.append(self._context)
                 self._context, self._process, self._users = zmq.Context(), os.getpid(), 0
-                # Of itself it has 1,023 sockets, and a connection to twenty nodes needs sixty.
+                # The default limit is 1,023 sockets, and connecting to 20 nodes already takes 60.
                 self._context.set(zmq.MAX_SOCKETS, self._context.get(zmq.SOCKET_LIMIT))
             self._users += 1
             return self._context
@@ -84,18 +85,15 @@ class _Contexts:
             if last is not None:
                 self._context = None
         if last is not None:
-            # Waits for what lingers; a wire that is made meanwhile has a context of its own.
+            # This blocks while messages linger. A transport created meanwhile gets a new context.
             last.term()
 
 
 _contexts = _Contexts()
 
 
-# ---- keys
-
-
 def new_key() -> KeyPair:
-    """A key that nobody else has. Raises WorldError where ZeroMQ was built without them."""
+    """Generate a random key pair. Raise WorldError if ZeroMQ was built without CURVE."""
     if not zmq.has("curve"):
         raise WorldError("authentication needs CURVE, but this ZeroMQ was built without it")
     public, secret = zmq.curve_keypair()
@@ -107,8 +105,10 @@ MayCome = Callable[[str, str, int], bool | None]
 
 
 def _lock(socket: _Socket, key: KeyPair, server_key: str = "") -> None:
-    """Let nothing pass that is not encrypted: to the server with this key, or, without one, from
-    whom the `Gate` lets in.
+    """Require CURVE encryption on a socket.
+
+    With `server_key`, the socket connects to that server. Without it, the socket acts as a server
+    and accepts the peers that the `ZapHandler` authorizes.
     """
     socket.setsockopt(zmq.CURVE_PUBLICKEY, raw_of(key.public))
     socket.setsockopt(zmq.CURVE_SECRETKEY, raw_of(key.secret))
@@ -117,17 +117,19 @@ def _lock(socket: _Socket, key: KeyPair, server_key: str = "") -> None:
     else:
         socket.setsockopt(zmq.CURVE_SERVER, 1)
         socket.setsockopt(zmq.ZAP_DOMAIN, _ZAP_DOMAIN)
-        # Or everybody would come in while there is no gate.
+        # Otherwise every peer would be admitted while no ZAP handler exists.
         socket.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)
 
 
 class Gate:
-    """ZeroMQ's question whether a key may come in, which it asks when a connection begins, and
-    never again (ZAP 1.0, RFC 27).
+    """Answers ZeroMQ's authentication requests (ZAP 1.0, RFC 27).
 
-    There is one for each context, so a server with a key has a context of its own. `may_come` is
-    asked in the wire's loop, with a key, the address of who has it, and since when he has waited.
-    None: that is not known yet, and the next `answer` asks again.
+    ZeroMQ asks only once per connection, when it opens. A context can have only one handler, so a
+    server with an access key has its own context.
+
+    `authorize` is called in the transport's loop with the key, the peer's address and the time of
+    the request. If it returns None, the decision is pending, and the next `answer_requests` calls
+    it again.
     """
 
     def __init__(self, contexts: _Contexts, may_come: MayCome) -> None:
@@ -138,9 +140,10 @@ class Gate:
         self.socket.bind("inproc://zeromq.zap.01")
 
     def answer(self, now_ms: int) -> None:
-        """Hear what is asked, and answer what can be.
+        """Read new authentication requests, and answer those that can be decided.
 
-        What is said of a key comes back with each message of its connection.
+        An accepted key is returned as the user ID, which ZeroMQ attaches to each message of that
+        connection.
         """
         while True:
             try:
@@ -166,7 +169,7 @@ class Gate:
 
 
 def _configure(socket: _Socket, limits: Limits) -> None:
-    """The options of every socket, before it binds or connects."""
+    """Set the options that all sockets share. Call this before binding or connecting."""
     for option, value in (
         (zmq.LINGER, limits.linger_ms),
         (zmq.SNDHWM, limits.socket_frames),
@@ -183,15 +186,16 @@ def _configure(socket: _Socket, limits: Limits) -> None:
 
 
 def is_ipv6(endpoint: str) -> bool:
-    """As `tcp://[::1]:7400`.
+    """Return whether an endpoint has a literal IPv6 address, as in `tcp://[::1]:7400`.
 
-    Names are looked up for IPv4: one that stands for both does not tell where its server listens.
+    Host names are resolved as IPv4, because a name with both kinds of address does not reveal which
+    one the server listens on.
     """
     return endpoint.startswith("tcp://[")
 
 
 class _Ends:
-    """What both kinds of socket do."""
+    """The common base of `Dealer` and `Router`."""
 
     def __init__(
         self, kind: int, limits: Limits, failure: type[WorldError], contexts: _Contexts = _contexts
@@ -205,18 +209,14 @@ class _Ends:
         _configure(self.socket, limits)
         self.monitor: _Socket | None = None
         self.used: Callable[[Any], object] = id
-        """Told of each message that is sent: a `Selector` must know."""
+        """Called with the socket at each send, because the `Selector` must then recheck it."""
 
     def waits(self) -> bool:
-        """Whether there is another message: to ask costs a quarter of trying to read one in
-        vain.
-        """
+        """Return whether another message is waiting. This costs a quarter of a failed read."""
         return bool(int(self.socket.getsockopt(zmq.EVENTS)) & zmq.POLLIN)
 
     def happenings(self) -> list[tuple[int, int]]:
-        """What connections have gone through since the last call, as ZeroMQ's events and their
-        values.
-        """
+        """Return the connection events since the last call, as ZeroMQ `(event, value)` pairs."""
         happened: list[tuple[int, int]] = []
         while self.monitor is not None:
             try:
@@ -227,9 +227,9 @@ class _Ends:
         return happened
 
     def _receive(self) -> list[zmq.Frame]:
-        """The frames of one ZeroMQ message, uncopied.
+        """Return the frames of one ZeroMQ message, without copying or blocking.
 
-        Raises `zmq.Again` when there is none: never waits.
+        Raise `zmq.Again` if no message is waiting.
         """
         frame = self.socket.recv(zmq.NOBLOCK, copy=False)
         frames = [frame]
@@ -240,7 +240,7 @@ class _Ends:
         return frames
 
     def _send(self, shot: Shot, route: bytes = b"", untaken: Untaken | None = None) -> bool:
-        """One ZeroMQ message; False when there is no room for it now. Never waits."""
+        """Send one ZeroMQ message without blocking. Return False if the socket is full."""
         large = len(shot) >= _COPY_BELOW
         if large and untaken is not None and not untaken.has_room():
             return False
@@ -252,19 +252,21 @@ class _Ends:
                 owned(shot), zmq.NOBLOCK, copy=not large, track=large and untaken is not None
             )
         except zmq.Again:
-            # Only ever at the first frame: ZeroMQ has room for all of a message, or for none.
+            # Only the first frame can fail, because ZeroMQ accepts a message entirely or not at
+            # all.
             return False
         if tracker is not None and untaken is not None:
             untaken.add(tracker, len(shot))
         return True
 
     def close(self) -> None:
-        """Let what was sent leave for as long as it may linger; the last one to close waits for
-        that.
+        """Close the socket, and let queued messages linger for a bounded time.
+
+        Closing the last socket of a context blocks until the lingering ends.
         """
         if self.monitor is not None:
-            # If events have filled their queue, ZeroMQ's thread waits for us, and the next call for
-            # it.
+            # Drain the events first. If their queue is full, ZeroMQ's I/O thread is blocked, and
+            # `disable_monitor` would deadlock with it.
             self.happenings()
             self.socket.disable_monitor()
             self.monitor.close(0)
@@ -273,8 +275,9 @@ class _Ends:
 
 
 class Dealer(_Ends):
-    """One connection to one server, made and made again in the background. Raises
-    `CannotConnect`.
+    """A connection to one server, which connects and reconnects in the background.
+
+    The constructor raises `CannotConnect` on failure.
     """
 
     _EVENTS: Final = (
@@ -305,16 +308,17 @@ class Dealer(_Ends):
         *,
         later: bool = False,
     ) -> None:
-        """`key`: ours.
+        """Create the socket and start connecting, or with `defer_connect` wait for `connect_to`.
 
-        Then the endpoint has the server's, and else it has none. `later`: wait for `connect_to`.
+        `key` is this process's access key. The endpoint must contain the server's key if and only
+        if `key` is given.
         """
         super().__init__(zmq.DEALER, limits, CannotConnect)
         self.address = "" if later else without_key(endpoint)
         self.host = ""
-        """Where the server is, as soon as it has said something."""
+        """The server's IP address, or "" until a message has arrived."""
         self.refused = ""
-        """Why the server will not have us. Then ZeroMQ does not try again."""
+        """Why the server refused the connection, or "". ZeroMQ does not retry after a refusal."""
         if key is not None:
             _lock(self.socket, key, key_of(endpoint))
         for option, value in (
@@ -335,16 +339,17 @@ class Dealer(_Ends):
             raise CannotConnect(f"can't connect to {endpoint}: {error}") from error
 
     def connect_anew(self) -> None:
-        """After a cut, TCP waits as long again as it took until it tries an old connection.
+        """Replace the connection with a new one, which recovers faster from a partition.
 
-        A new one is tried each second.
+        With TCP's backoff, an old connection can stay idle for as long again as the outage lasted.
+        A new connection is retried every second.
         """
         if self.address:
             self.connect_to(self.address)
 
     def connect_to(self, address: str) -> None:
         before, self.address = self.address, address
-        with suppress(zmq.ZMQError):  # the server has refused us, and there is nothing to give up
+        with suppress(zmq.ZMQError):  # after a refusal, there is nothing to disconnect
             if before:
                 self.socket.disconnect(before)
             self.socket.connect(address)
@@ -353,7 +358,7 @@ class Dealer(_Ends):
         return self._send(shot)
 
     def receive(self) -> list[memoryview] | None:
-        """One message; None when there is none."""
+        """Return the frames of one message, or None if no message is waiting."""
         try:
             frames = self._receive()
         except zmq.Again:
@@ -363,20 +368,24 @@ class Dealer(_Ends):
         return [frame.buffer for frame in frames]
 
     def changes(self) -> list[bool]:
-        """What the connection has gone through since the last call: True for made (the ZeroMQ
-        handshake included), False for lost, refused or failed.
+        """Return the connection's state changes since the last call.
+
+        True means connected, including ZeroMQ's handshake. False means lost, refused or failed.
         """
         happened = self.happenings()
         for event, _ in happened:
             self.refused = self._REFUSED.get(event, self.refused)
-            self.host = ""  # its name may lead to another machine now
+            self.host = ""  # the host name may now resolve to another address
         return [event == zmq.EVENT_HANDSHAKE_SUCCEEDED for event, _ in happened]
 
 
 class Router(_Ends):
-    """A listening socket. `address` is where it really listens. Raises `CannotBind`."""
+    """A listening socket, whose `address` is the address actually bound.
 
-    # Not EVENT_ACCEPT_FAILED: while no descriptor is left, ZeroMQ tells of it without a pause.
+    The constructor raises `CannotBind` on failure.
+    """
+
+    # EVENT_ACCEPT_FAILED is omitted: ZeroMQ emits it continuously while no descriptor is free.
     _EVENTS: Final = zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED
 
     def __init__(
@@ -393,9 +402,9 @@ class Router(_Ends):
             _lock(self.socket, key)
         self._lock_fd = -1
         self._last: zmq.Frame | None = None
-        # Connections on which nobody has greeted yet, and since when.
+        # Accept times of the connections without a handshake, by file descriptor.
         self._strangers: dict[int, int] = {}
-        self._greeted: dict[int, bytes] = {}  # the others, and the route of each
+        self._greeted: dict[int, bytes] = {}  # routing IDs after the handshake, by descriptor
         self.socket.setsockopt(zmq.ROUTER_MANDATORY, 1)
         self.socket.setsockopt(zmq.ROUTER_HANDOVER, 1)
         self.socket.setsockopt(zmq.IPV6, is_ipv6(bind))
@@ -410,9 +419,7 @@ class Router(_Ends):
         self.address: str = self.socket.getsockopt_string(zmq.LAST_ENDPOINT)
 
     def _lock_path(self, path: str) -> None:
-        """Without this lock ZeroMQ would remove the socket file of a server that still listens, and
-        take its place.
-        """
+        """Lock an IPC path, or ZeroMQ would replace the socket file of a running server."""
         self._lock_fd = os.open(f"{path}.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             fcntl.flock(self._lock_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -420,7 +427,7 @@ class Router(_Ends):
             raise OSError(errno.EADDRINUSE, "the address is in use by another server") from error
 
     def accepted(self, now_ms: int) -> None:
-        """Take note of connections that have come and gone."""
+        """Record the connections that were accepted or closed since the last call."""
         for event, fd in self.happenings():
             if event == zmq.EVENT_ACCEPTED:
                 self._strangers[fd] = now_ms
@@ -429,7 +436,7 @@ class Router(_Ends):
                 self._greeted.pop(fd, None)
 
     def why_full(self) -> str:
-        """Why the next connection can't be accepted; "" if it can."""
+        """Return why another connection cannot be accepted, or "" if it can."""
         try:
             os.close(os.dup(self.socket.fileno()))
         except OSError as error:
@@ -437,7 +444,7 @@ class Router(_Ends):
         return ""
 
     def receive(self) -> tuple[bytes, list[memoryview]] | None:
-        """The route of one message, and the message; None when there is none."""
+        """Return the routing ID and frames of one message, or None if no message is waiting."""
         try:
             route = self.socket.recv(zmq.NOBLOCK)
         except zmq.Again:
@@ -447,25 +454,27 @@ class Router(_Ends):
         return route, [frame.buffer for frame in frames]
 
     def greeted(self, route: bytes, now_ms: int) -> None:
-        """Whoever has sent the last message is no stranger."""
-        # Or the news of this connection, still unread, would make it one again.
+        """Mark the connection of the last received message as having completed its handshake."""
+        # Process pending events first, or an unread accept event would mark the connection as
+        # unidentified again.
         self.accepted(now_ms)
-        with suppress(zmq.ZMQError):  # the peer speaks an old protocol, or none
+        with suppress(zmq.ZMQError):  # the peer uses an old ZeroMQ protocol, or none
             fd = int(self._last.get(zmq.SRCFD)) if self._last else -1
             self._strangers.pop(fd, None)
             self._greeted[fd] = route
 
     def last_key(self) -> str:
-        """The key of the connection that has brought the last message, as the gate has said it."""
+        """Return the authenticated key of the connection that delivered the last message."""
         return str(self._last.get("User-Id")) if self._last else ""
 
     def estrange(self, route: bytes) -> None:
-        """Whoever is there is a stranger, and has been one for long enough."""
+        """Mark a peer's connections as unidentified and overdue, for `close_unidentified`."""
         self._strangers |= {fd: 0 for fd, known in self._greeted.items() if known == route}
 
     def hang_up(self, before_ms: int) -> int:
-        """Close the connections that were accepted before then, and on which nobody has greeted;
-        their number.
+        """Close the connections accepted by `before_ms` that have sent no handshake.
+
+        Return their number.
         """
         silent = [fd for fd, since_ms in self._strangers.items() if since_ms <= before_ms]
         for fd in silent:
@@ -474,13 +483,16 @@ class Router(_Ends):
                 suppress(OSError),
                 socket.fromfd(fd, socket.AF_INET, socket.SOCK_STREAM) as connection,
             ):
-                # Raises for what is no connection: ZeroMQ may have closed this one just now.
+                # This raises if the descriptor is not a connection: ZeroMQ may have just closed it.
                 connection.getpeername()
                 connection.shutdown(socket.SHUT_RDWR)
         return len(silent)
 
     def send(self, route: bytes, shot: Shot, untaken: Untaken | None = None) -> bool:
-        """As `Dealer.send`. Raises `NoRoute` when the connection is gone."""
+        """Send one frame to a peer. Return False if the socket is full.
+
+        Raise `NoRoute` if the connection is gone.
+        """
         try:
             return self._send(shot, route, untaken)
         except zmq.ZMQError as error:
@@ -498,25 +510,25 @@ class Router(_Ends):
 
 
 class Selector:
-    """Waits for sockets and file descriptors, and calls the handler of what is ready.
+    """Waits for ZeroMQ sockets and file descriptors, and calls the handlers of the ready ones.
 
-    ZeroMQ's own poll asks each of its sockets each time, which takes longer than a message. Here
-    the kernel is asked. A socket of ZeroMQ's has a descriptor that tells of changes only, so
-    whoever was used since is asked itself before anybody waits.
+    It uses epoll, because ZeroMQ's own poll queries every socket each time, which takes longer than
+    handling a message. A ZeroMQ socket's descriptor is edge-triggered, so each socket that was used
+    since the last wait is queried directly before waiting again.
     """
 
     def __init__(self) -> None:
         self._epoll = select.epoll()
         self._handlers: dict[Any, Callable[[], None]] = {}
-        self._sockets: dict[int, Any] = {}  # those of ZeroMQ, by the descriptor that tells of them
-        # Those that were used since they were asked, and descriptors with more to take.
+        self._sockets: dict[int, Any] = {}  # ZeroMQ sockets, by notification descriptor
+        # Sockets used since their last query, and descriptors whose handler left input unprocessed.
         self._unsure: dict[Any, None] = {}
         self._roomy: set[Any] = set()
         self._paused: set[int] = set()
         self._watched: tuple[int, ...] = ()
 
     def listen(self, key: Any, handler: Callable[[], None]) -> None:
-        """`key`: a ZeroMQ socket, or a descriptor."""
+        """Call `handler` whenever `key`, a ZeroMQ socket or a file descriptor, is ready."""
         self._handlers[key] = handler
         if isinstance(key, int):
             self._epoll.register(key, select.EPOLLIN)
@@ -527,21 +539,21 @@ class Selector:
             self._unsure[key] = None
 
     def used(self, key: Any) -> None:
-        """Something was sent there; or, of a descriptor: its handler has left something."""
+        """Recheck a socket after a send, or a descriptor whose handler left input unprocessed."""
         self._unsure[key] = None
 
     def watch(self, fds: tuple[int, ...]) -> None:
-        """Watch these descriptors of somebody else, and no longer the earlier ones."""
+        """Watch the caller's descriptors for readability, replacing the previous set."""
         if fds != self._watched:
             for fd in self._watched:
-                with suppress(OSError):  # its owner may have closed it
+                with suppress(OSError):  # the caller may have closed the descriptor
                     self._epoll.unregister(fd)
             for fd in fds:
                 self._epoll.register(fd, select.EPOLLIN)
             self._watched = fds
 
     def want_room(self, key: Any, wanted: bool) -> None:
-        """Whether to call the handler also when the socket has room for another message."""
+        """Set whether a socket's handler is also called when the socket is writable."""
         if wanted != (key in self._roomy):
             (self._roomy.add if wanted else self._roomy.discard)(key)
             if isinstance(key, int):
@@ -550,13 +562,13 @@ class Selector:
                 self._unsure[key] = None
 
     def pause(self, fd: int, paused: bool) -> None:
-        """Whether to ignore input on a descriptor."""
+        """Set whether input on a descriptor is ignored."""
         if paused != (fd in self._paused):
             self._paused ^= {fd}
             self._modify(fd)
 
     def _modify(self, fd: int) -> None:
-        # A hangup cannot be masked, so report it only once.
+        # A hangup cannot be masked, so use edge triggering to report it only once.
         reading = select.EPOLLET if fd in self._paused else select.EPOLLIN
         self._epoll.modify(fd, reading | (select.EPOLLOUT if fd in self._roomy else 0))
 
@@ -570,7 +582,7 @@ class Selector:
         del self._handlers[key]
 
     def turn(self, wait_ms: int) -> list[int]:
-        """Wait, call the handlers, and give the watched descriptors that can be read."""
+        """Wait for events, call the handlers, and return the readable watched descriptors."""
         ready = [socket for socket in list(self._unsure) if self._is_ready(socket)]
         readable: list[int] = []
         for fd, _ in self._epoll.poll(0 if ready else wait_ms / 1_000):
@@ -582,7 +594,7 @@ class Selector:
                 ready.append(socket)
         for key in ready:
             handler = self._handlers.get(key)
-            if handler is not None:  # if not, an earlier handler has closed it
+            if handler is not None:  # otherwise an earlier handler has closed the socket
                 handler()
                 if not isinstance(key, int) and key in self._handlers:
                     self._unsure[key] = None

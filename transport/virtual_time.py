@@ -1,6 +1,4 @@
-"""Virtual time: it passes without anybody waiting, and stops at each instant at which something is
-due.
-"""
+"""A virtual clock, which jumps from one scheduled event to the next without waiting."""
 
 from __future__ import annotations
 
@@ -11,13 +9,13 @@ from pinfold.core.errors import InvariantViolation
 
 
 class VirtualTime(ABC):
-    """Machines on one clock, in ms.
+    """Runs state machines on one virtual clock, in milliseconds.
 
-    A subclass says what is due now, and when the next thing will be.
+    A subclass runs the events that are due, and lists the times of future ones.
     """
 
     STEPS_MAX = 1_000_000
-    """Steps at one instant, after which the machines are said to talk in circles."""
+    """Maximum steps at one instant. More steps count as a livelock."""
 
     now = 0
     steps = 0
@@ -25,20 +23,20 @@ class VirtualTime(ABC):
 
     @abstractmethod
     def _round(self) -> bool:
-        """Do what is due at this instant. Was there anything?"""
+        """Run the events that are due now, and return whether there were any."""
 
     @abstractmethod
     def _instants(self) -> Iterable[int]:
-        """When something will be due."""
+        """Return the times at which events are scheduled."""
 
     def settle(self) -> None:
-        """Run until nothing is due at this instant: no message, no completion, no alarm."""
+        """Run until no message, completion or alarm is due at the current time."""
         self._begun = self.steps
         while self._round():
             pass
 
     def count_step(self) -> None:
-        """A machine makes a step. Raises `InvariantViolation` (LIVE-1)."""
+        """Count one state machine step. Raise `InvariantViolation` (LIVE-1) on a livelock."""
         self.steps += 1
         if self.steps - self._begun > self.STEPS_MAX:
             raise InvariantViolation(
@@ -46,10 +44,11 @@ class VirtualTime(ABC):
             )
 
     def next_ms(self) -> int | None:
+        """Return the time of the next future event, or None if none is scheduled."""
         return min((at for at in self._instants() if at > self.now), default=None)
 
     def advance(self, ms: int) -> None:
-        """Let `ms` pass, stopping at each instant at which something is due."""
+        """Advance the clock by `ms`, running each event at its scheduled time."""
         end = self.now + ms
         self.settle()
         while (at := self.next_ms()) is not None and at <= end:

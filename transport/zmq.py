@@ -1,19 +1,20 @@
-"""The real wire, over ZeroMQ.
+"""The network transport, built on ZeroMQ.
 
-    server = ServerWire("tcp://127.0.0.1:0")       # `server.address` is its peer name
-    client = ClientWire("client/7f3a")             # listens nowhere
-    client.send(server.address, message)           # over a connection of its own, made when first needed
+    server = ServerWire("tcp://127.0.0.1:0")  # `server.address` is its peer name
+    client = ClientWire("client/7f3a")        # does not listen
+    client.send(server.address, message)      # connects on first use
     [(source, message)] = server.poll(1000)
-    server.send(source, answer)                    # to an identity: back over the connection that it has made
+    server.send(source, response)             # uses the connection that the client opened
 
-A server is named by its address. A peer that sends to it, client or server, makes one connection to
-it, greets (`Hello`) and is welcomed or rejected; nothing else leaves before that. A client is named
-by its identity. Only one connection at a time may speak for it: while that one is connected, a
-second one is refused (`IdentityTaken`). A server that comes back at its address knows nobody, and
-takes any message for a greeting, because its envelope says the same.
+A server is named by its address. A client or another server opens one connection to it and sends
+`Hello`. No other message is sent until the server has accepted or rejected this handshake.
 
-With a key (`keys`), all of ZeroMQ's connections are encrypted, and a name counts only from the
-owner of the key in it.
+A client is named by its identity, which only one connection at a time may use. A second connection
+is refused with `IdentityTaken`. A restarted server has no record of its peers, so it treats any
+message as a handshake: the envelope carries the same information.
+
+With an access key (see `keys`), all ZeroMQ connections are encrypted, and a peer name is accepted
+only from the owner of the key in that name.
 """
 
 from pinfold.transport.client import ClientWire as ClientWire
