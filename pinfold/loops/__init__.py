@@ -1,5 +1,6 @@
-"""The event loops of the directory, node and client: step the received events, commit, then
-send.
+"""The event loops of the directory, node and client.
+
+Each loop steps its state machine with the received events, commits, and then sends.
 """
 
 from pinfold.loops.host import TURN_MS_MAX, Host

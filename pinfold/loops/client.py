@@ -1,12 +1,11 @@
-"""The loop of a client library: callers post calls and wait on futures; the loop alone steps the
-machine.
+"""The client's event loop, which alone steps the state machine. Callers wait on futures.
 
-    caller --submit--> inbox --wake--> [ turn: machine, wire ] --reply--> future --> caller
+    caller --submit--> inbox --wake--> [state machine, transport] --reply--> future --> caller
 
-Only the loop ends a future, and then nothing of the call reads the caller's buffers any more
-(LENT-1). So `cancel` asks for the end of the call; if an answer comes all the same, the holds in it
-are released. Every call ends by its deadline (ANSWER-1), so nobody waits for ever. If the loop
-itself dies, all futures get the reason.
+Only the loop completes a future, and after that the call no longer reads the caller's buffers
+(LENT-1). `cancel` therefore only requests the end of a call. If a response still arrives, its holds
+are released. Every call ends by its deadline (ANSWER-1), so no caller waits forever. If the loop
+itself fails, all futures fail with the cause.
 """
 
 from __future__ import annotations
@@ -63,22 +62,25 @@ from pinfold.transport.base import MisuseError, Problem, UnknownKey, WrongStore,
 PROBLEMS_MAX: Final = 64
 
 READS_MS: Final = 500
-"""How often a node hears what was read in its memory without it."""
+"""Interval at which shared-memory reads are reported to the node that holds the copies."""
 
 READS_MAX: Final = 4_096
-"""Copies of which it then hears; more are not counted."""
+"""Maximum distinct copies in one such report to a node. Reads of further copies are not counted."""
 
 MESSAGES: Final = frozenset(
     kind for union in get_args(ClientMessage | PeerReturned) for kind in get_args(union) or (union,)
 )
-"""What a client takes; a server that sends something else is not answered."""
+"""Message types that a client accepts. Any other message from a server is ignored."""
 
 OF_NODE: Final = MESSAGES - frozenset(get_args(DirectoryAnswer))
-"""What others than a directory may say: by its answers a client knows which bytes are right."""
+"""Message types accepted from peers other than a directory.
+
+Directory responses are excluded, because the client relies on them to verify data.
+"""
 
 
 class LoopWire(Protocol):
-    """What the loop needs of a wire; `transport.zmq.ClientWire` is one."""
+    """The transport interface that the client loop needs, as in `transport.zmq.ClientWire`."""
 
     def send(self, target: str, message: Any) -> None: ...
 
@@ -94,10 +96,10 @@ class LoopWire(Protocol):
 
 
 class ClientLoop:
-    """See the module.
+    """Runs a client state machine over a transport, and completes its callers' futures.
 
-    `submit`, `abandon`, `give_back` and `stop` may be called from any thread; the others belong to
-    one.
+    `submit`, `abandon_call`, `release_holds` and `stop` may be called from any thread. The other
+    methods belong to the loop's thread.
     """
 
     def __init__(self, config: ClientConfig, clock_ms: Callable[[], int]) -> None:
@@ -105,8 +107,8 @@ class ClientLoop:
         self.machine = Client(config)
         self.problems: deque[Problem] = deque(maxlen=PROBLEMS_MAX)
         self._clock_ms = clock_ms
-        self._lock = threading.Lock()  # over the nine below
-        self._is_up = False  # it looks at the inbox before it waits
+        self._lock = threading.Lock()  # guards the inbox, futures, flags and read counts below
+        self._is_up = False  # the loop will check the inbox before it blocks
         self._inbox: deque[Call | CancelCall | SendApart | LongBatch] = deque()
         self._futures: dict[int, Answer] = {}
         self._number = 0
@@ -115,20 +117,20 @@ class ClientLoop:
         self._ended = False
         self.tracer: Tracer | None = None
         self._spans: dict[Any, Span] = {}
-        """Of the calls that are traced."""
+        """The spans of the traced calls, by call ID."""
         self._reads: dict[Peer, dict[CopyId, int]] = {}
         self._reads_ms = 0
         self._windows = Windows()
         self._lender: Any = None
-        """The wire, if it can send from the caller's buffers."""
+        """The transport if it can send directly from the caller's buffers, otherwise None."""
         self._loans: dict[Any, list[tuple[str, str]]] = {}
-        """By call: the node and token of each write whose buffers the wire may still read."""
+        """The node and token of each write whose buffers the transport may still read, by call."""
         self._turned_away: set[str] = set()
-        """Directories that have not let us in since somebody was heard."""
+        """Directories that have rejected this client since the last message from any server."""
         self._mismatches: dict[str, str] = {}
-        """The version mismatch of each server that has not responded since."""
+        """Version mismatch details by server, kept until that server sends a valid message."""
         self.has_told = False
-        """Whether a caller was answered in the last turn."""
+        """Whether the last loop iteration completed a caller's future."""
         self._cause: BaseException | None = None
         self._wire: LoopWire
         self.driver: Driver
@@ -138,8 +140,6 @@ class ClientLoop:
         self._lender = wire if hasattr(wire, "lend") else None
         self.driver = drive(self.machine, wire=self, replies=self)
 
-    # ---- for callers
-
     def submit(
         self,
         op: Op,
@@ -148,9 +148,10 @@ class ClientLoop:
         closing: bool = False,
         finish: Callable[[Done], Any] | None = None,
     ) -> Answer:
-        """Post a call (`closing`: also while the connection is being closed).
+        """Queue a call, and return a future that yields its `Done` or raises `CallFailed`.
 
-        Its future gets the `Done`, or `CallFailed`. Raises ConnectionEnded.
+        With `closing`, the call is accepted even while the connection closes. Raise ConnectionEnded
+        if the connection no longer accepts calls.
         """
         return self.submit_all([(op, finish)], timeout_ms, closing=closing)[0]
 
@@ -161,7 +162,7 @@ class ClientLoop:
         *,
         closing: bool = False,
     ) -> list[Answer]:
-        """As `submit`, for several at once: what can be asked for all of them is asked once."""
+        """Queue several calls together (see `submit`), so that they can share requests."""
         if not isinstance(timeout_ms, int):
             raise TypeError(
                 f"timeout_ms must be an integer number of milliseconds, got {timeout_ms!r}"
@@ -200,27 +201,27 @@ class ClientLoop:
         if not is_up:
             try:
                 self._wire.wake()
-            except BaseException:  # Ctrl-C: nobody will ever have the answers
+            except BaseException:  # after Ctrl-C, the caller never gets the futures
                 for answer in answers:
                     self.abandon(answer)
                 raise
         return answers
 
     def abandon(self, answer: Answer) -> None:
-        """Nobody wants the answer any more: cancel the call, or give back what it has brought."""
+        """Cancel a call whose result is no longer wanted, or release its holds if it has ended."""
         if not answer.cancel():
             done = answer.untaken()
             if done is not None:
                 self.give_back(done)
 
     def give_back(self, done: Done) -> None:
-        """Release, in the background, the holds that an answer has handed over."""
+        """Release the holds in a call's result, in the background."""
         for op in releases(done.value):
             with suppress(ConnectionEnded):
                 self.submit(op, closing=True)
 
     def note_read(self, node: Peer, copy: CopyId) -> None:
-        """A copy was read in the memory that a node shares with us. It is told so soon."""
+        """Count a shared-memory read of a copy, to be reported to its node later."""
         with self._lock:
             is_first = not self._reads
             reads = self._reads.setdefault(node, {})
@@ -232,8 +233,10 @@ class ClientLoop:
             self._wire.wake()
 
     def stop(self, *, end_session: bool, timeout_ms: int) -> None:
-        """End a fresh session, or send the releases that are still due in a named one; then the
-        loop is over, in a bounded time. A second time does nothing.
+        """Stop the loop within `timeout_ms`, after its pending calls and releases are done.
+
+        With `end_session`, which is meant for an unnamed session, also close the session. Repeated
+        calls do nothing.
         """
         with self._lock:
             first, self._closed = not self._closed, True
@@ -255,11 +258,9 @@ class ClientLoop:
             self._inbox.append(CancelCall(number))
         self._wire.wake()
 
-    # ---- one turn
-
     @property
     def due_ms(self) -> int | None:
-        """When the loop wants a turn though nothing has arrived; None: not for itself."""
+        """When the loop must run even without input, or None if nothing is scheduled."""
         wanted = [
             at
             for at in (self.driver.alarm, self._stop_ms, self._reads_ms if self._reads else None)
@@ -270,7 +271,7 @@ class ClientLoop:
         )
 
     def turn(self) -> int | None:
-        """One turn. Returns 0 when the loop is over."""
+        """Run one loop iteration. Return 0 if the loop has stopped, otherwise None."""
         self.has_told = False
         driver, clock_ms = self.driver, self._clock_ms
         self._take_inbox()
@@ -311,7 +312,7 @@ class ClientLoop:
                     self._tell_turned_away(refusal)
         if not self._over():
             return None
-        self._tell_reads()  # what was read last counts, too
+        self._tell_reads()  # report the final reads too
         return 0
 
     def _take_inbox(self) -> None:
@@ -342,9 +343,7 @@ class ClientLoop:
         self._begin(calls)
 
     def _follow(self, peer: str) -> None:
-        """Join the cluster that has replaced ours, unless ours may still respond at another
-        address.
-        """
+        """Switch to a replacement cluster, unless another directory address may still work."""
         directories, failing = self.config.directories, self.machine.state.breakers
         leave = getattr(self._wire, "leave_cluster", None)
         if (
@@ -359,9 +358,10 @@ class ClientLoop:
             self.driver.flush()
 
     def _never(self, problem: Problem) -> Refusal | None:
-        """Why a directory will not speak to us, however long we wait.
+        """Return the refusal for a problem that retries cannot fix, otherwise None.
 
-        If it was changed under us, nodes may still answer.
+        A version mismatch qualifies only before the first contact. If the directory was replaced
+        later, nodes may still respond.
         """
         if problem.kind == UnknownKey.__name__:
             return Refusal("Forbidden", problem.detail, check="key")
@@ -370,7 +370,7 @@ class ClientLoop:
         return None
 
     def _tell_turned_away(self, refusal: Refusal) -> None:
-        """No directory lets us in: whoever waits is told so now, and not at his deadline."""
+        """Fail all pending calls early, because every directory has rejected this client."""
         self._turned_away.clear()
         with self._lock:
             futures, self._futures = self._futures, {}
@@ -390,7 +390,7 @@ class ClientLoop:
             self._wire.send(node, HaveRead(self.config.client, tuple(reads.items())))
 
     def _begin(self, calls: list[Call]) -> None:
-        """Those that were made together are taken in together."""
+        """Start the collected calls in one state machine step, and clear the list."""
         if calls:
             self.driver.handle(
                 calls[0] if len(calls) == 1 else Calls(tuple(calls)), self._clock_ms()
@@ -412,7 +412,7 @@ class ClientLoop:
         return not busy or self._clock_ms() >= self._stop_ms
 
     def end(self) -> None:
-        """Nothing more will be answered: whoever waits is told."""
+        """Fail all pending futures with `ConnectionEnded`, and close the transport."""
         with self._lock:
             self._closed = self._ended = True
             futures, self._futures = self._futures, {}
@@ -426,11 +426,10 @@ class ClientLoop:
             )
         self._wire.close()
 
-    # ---- the driver's ports
-
     def send(self, target: str, message: Any) -> None:
-        """A value that can't travel is the fault of one caller: it is told, and the loop goes on
-        for the others.
+        """Send a message for the driver.
+
+        An unserializable value fails only the call that supplied it, and the loop continues.
         """
         try:
             traced = self._traced(message) if self._spans else message
@@ -457,13 +456,13 @@ class ClientLoop:
                     self._inbox.append(CancelCall(call))
 
     def _reclaim(self, *calls: Any) -> None:
-        """These calls are about to end, so the wire must stop reading their buffers (LENT-1)."""
+        """Stop the transport from reading the buffers of calls that are about to end (LENT-1)."""
         for call in calls:
             for target, token in self._loans.pop(call, ()):
                 self._lender.reclaim(target, token)
 
     def _callers(self, message: Any) -> list[Any]:
-        """The calls that wait for an answer to this question or command."""
+        """Return the calls that wait for the response to a query or command."""
         state = self.machine.state
         if isinstance(message, Command) and message.sequence in state.numbers:
             return [item.owner for item in state.numbers[message.sequence].items]
@@ -471,14 +470,14 @@ class ClientLoop:
         return [] if exchange is None else [exchange.owner, *[call for call, _ in exchange.sharers]]
 
     def _traced(self, message: Any) -> Any:
-        """A question or command, with the trace of the first call that waits for it and has one."""
+        """Return a query or command with the trace of the first traced call that waits for it."""
         span = next(
             (self._spans[call] for call in self._callers(message) if call in self._spans), None
         )
         return message if span is None else with_trace(message, span.trace)
 
     def reply(self, target: Any, message: Done | Failed) -> None:
-        """The answer to a call; what nobody wants any more is given back."""
+        """Complete a call's future. If the caller has canceled, release the result's holds."""
         self._reclaim(target)
         self._windows.ended(target)
         span = self._spans.pop(target, None)
@@ -498,7 +497,7 @@ class ClientLoop:
             answer.set_exception(CallFailed(self._explained(message)))
 
     def _explained(self, failed: Failed) -> Failed:
-        """Name a known version mismatch in a failure that would otherwise look like an outage."""
+        """Add any recorded version mismatch to a failure that looks like an outage."""
         if not self._mismatches or failed.refusal.reason not in (
             "DeadlineReached",
             "BreakerOpen",
@@ -515,8 +514,9 @@ class ClientLoop:
 
 
 def releases(value: Any) -> list[Do]:
-    """What gives back the holds in the value of a `Done`. (What was begun to be written ends with
-    its time.)
+    """Return the operations that release the holds in a call's result.
+
+    A write that was started is not aborted here. It ends at its deadline.
     """
     if isinstance(value, GotGroup | PutDone):
         return [] if value.hold is None else [Do(Unpin(value.hold))]

@@ -1,17 +1,21 @@
-"""The loop of a directory: one shard's machine between a store and a wire.
+"""The directory's event loop, which connects its state machine to a store and a transport.
 
-    turn:  poll -> shed what is too much -> step all renewals, then up to `batch_max` other inputs,
-           for a bounded time -> Tick if it is due -> one commit, then the outputs
+One iteration:
 
-All steps of a turn share one commit (group commit, rule 10). Heartbeats and renewals are stepped
-first, so that one which has arrived is never overtaken by the end of its lease, however much waits
-before it. A commit with an unknown end ends the term: the machine is dropped and a new one starts
-from what the store has, under the same wire, a bounded number of times.
+    poll -> shed excess load -> step all renewals
+         -> step up to `batch_max` other inputs, for a bounded time
+         -> Tick, if due -> one commit, then the outputs
 
-A commit that surely did not happen (a full disk) ends the term, never the process. For a while new
-groups are refused (`NotStored`), and what needs little or gives back is taken. If not even the
-beginning of the new term can be written, the process answers queries alone, from what the store
-has, until it can.
+All steps of an iteration share one commit (group commit). Heartbeats and session renewals are
+stepped first, so a lease never expires while its renewal waits behind a backlog.
+
+A commit with an unknown outcome ends the term. The state machine is discarded and a new one starts
+from the metadata store, on the same transport, a bounded number of times.
+
+A commit that definitely failed (a full disk) ends the term, but never the process. New groups are
+then refused with `NotStored` for a while, and requests that need little space or release space are
+accepted. If even the start of the new term cannot be persisted, the process serves only queries,
+from the stored state, until the store is writable again.
 """
 
 from __future__ import annotations
@@ -43,62 +47,71 @@ from pinfold.loops.throttle import Throttle, request_cost, tenant_named
 from pinfold.transport.base import PolledWire
 
 TAKES: Final = frozenset(get_args(events.DirectoryEvent))
-"""The messages that a directory takes. Any other one is a peer's mistake, and must not end the
-process.
-"""
+"""Message types that a directory accepts. Any other is a peer's error and must not be fatal."""
 
 RENEWALS: Final = (reports.Heartbeat, commands.KeepAlive)
 
 READ_MS_MAX: Final = 100
-"""So long a turn goes on reading what has arrived; then it steps."""
+"""Time budget for reading input in one loop iteration, before stepping begins."""
 
 STEP_MS_MAX: Final = 100
-"""And so long it steps: one input may be of hundreds of commands, and whoever renews a lease
-meanwhile waits for them all.
+"""Time budget for stepping in one loop iteration.
+
+One input can hold hundreds of commands, and a lease renewal that arrives meanwhile must wait.
 """
 
 HOLD_MS: Final = 100
-"""How long a throttled request waits here."""
+"""How long a throttled request is queued at the directory before it is refused."""
 
 RESTART_PAUSE_MS: Final = 100
-"""Before the first new start after a failed commit; it doubles."""
+"""Pause before the first restart after a failed commit. It doubles with each further one."""
 
 UNSTORED_PAUSE_MS: Final = 1_000
 UNSTORED_SHARE: Final = 10
-"""How long new groups are refused after a commit that did not happen: at least so many times as
-long as the way back took.
+"""How long new groups are refused after a definitely failed commit.
+
+The pause lasts at least `UNSTORED_PAUSE_MS`, and at least this multiple of the time that reloading
+the state took.
 """
 
 LASTING_MS: Final = 60_000
-"""A term that has lasted this long starts the count of restarts anew."""
+"""A term that lasts this long resets the count of consecutive restarts."""
 
 
 @frozen
 class Limits:
-    """What bounds the loop, beside the machine's own configuration."""
+    """Limits of the directory loop, in addition to the state machine's configuration."""
 
     inbox_max: int = 4_096
-    """Messages that wait; above, only what gives back is taken."""
+    """Maximum queued messages. Above it, only releases, renewals and node messages are kept."""
     batch_max: int = 256
-    """Steps in one commit."""
+    """Maximum steps in one commit, not counting renewals."""
     restarts_max: int = 3
-    """Terms in a row that may end by a failed commit before the process ends."""
+    """Maximum consecutive terms that may end in a failed commit before the process exits."""
 
 
 @frozen
 class Identity:
-    """What a new store is made for. `cluster` "": a new one."""
+    """The shard and cluster for which a new store is created.
+
+    A `cluster` of "" starts a new cluster.
+    """
 
     shard: int = 0
     shards: int = 1
     cluster: str = ""
     floor: Callable[[], int] = int
-    """Returns the lowest revision to continue from after opening the store (`Directory.start`)."""
+    """A function that returns the lowest revision to use after opening the store.
+
+    See `Directory.start`.
+    """
 
 
 def is_reserved(message: Any) -> bool:
-    """Whether a message only gives something back or keeps it alive: those of nodes do, and of
-    sessions all but the opening. An overloaded directory takes such a message too (rule 13).
+    """Return whether a message is accepted even under overload (see Limits in protocol.md).
+
+    Such messages only release or renew something: all node messages, releases and cancellations,
+    and all session calls except `OpenSession`.
     """
     if isinstance(message, commands.Command):
         return isinstance(message.body, commands.Cancel) or gives_back(message.body)
@@ -106,17 +119,17 @@ def is_reserved(message: Any) -> bool:
 
 
 def asks_for_room(message: Any) -> bool:
-    """Whether a message would make the store larger for good."""
+    """Return whether a message would permanently grow the metadata store."""
     body = message.body if isinstance(message, commands.Command) else None
     items = body.items if isinstance(body, commands.Batch) else (body,)
     return any(isinstance(item, commands.Create) for item in items)
 
 
 class DirectoryLoop:
-    """See the module.
+    """Runs a directory state machine with group commit, load shedding and term restarts.
 
-    `open_store` gives the store again after a commit of unknown end; `drive` makes the machine's
-    driver.
+    `open_store` reopens the metadata store after a commit with an unknown outcome. `make_driver`
+    builds the state machine's driver.
     """
 
     def __init__(
@@ -144,7 +157,7 @@ class DirectoryLoop:
         self._open_store = open_store
         self._drive = drive
         self._inbox: deque[tuple[Peer, Any, int]] = deque()
-        """What has come, from whom, and when (us)."""
+        """Received messages, as `(source, message, arrival time in microseconds)`."""
         self._renewals: list[tuple[Peer, Any, int]] = []
         self._throttle = Throttle(
             HOLD_MS,
@@ -152,29 +165,28 @@ class DirectoryLoop:
             self._answer,
         )
         self._failed = 0
-        """Terms in a row that have ended by a commit of unknown end."""
+        """Consecutive terms that have ended in a commit with an unknown outcome."""
         self._claimed = 0
-        """Our last term."""
+        """The last term that this process claimed, or 0 for none."""
         self.begun = False
-        """Whether this term is in the store. Until then nothing may change, and time stands
-        still.
-        """
+        """Whether the current term is persisted. Until then, state and time are frozen."""
         self._trouble = ""
-        """Why the store takes no changes; from `_trouble_until` on, the next new group is a try."""
+        """Why the metadata store rejects writes, or "" if it accepts them.
+
+        From `_store_retry_ms` on, the next `Create` is let through to test the store.
+        """
         self._trouble_until = 0
         self._tries_room = False
 
     def now(self) -> int:
-        """The machine's time, in ms."""
+        """Return the state machine's time in milliseconds."""
         return self._host.clock_us() // 1_000
 
-    # ---- a term
-
     def begin(self, store: MetadataStore, *, even_if_full: bool = False) -> None:
-        """Start a term from what `store` has.
+        """Start a term from the state in `store`.
 
-        Raises TermEnded or StoreError if that can't be written. With `even_if_full`, a full store
-        serves queries until it has space.
+        Raise TermEnded or StoreError if the term cannot be persisted. With `even_if_full`, a
+        directory with a full store serves queries until the store has space.
         """
         self.store, self._begun_ms = store, self.now()
         self._floor = self._identity.floor()
@@ -187,9 +199,9 @@ class DirectoryLoop:
             self._note_trouble(str(store.failure or error))
 
     def _read_store(self) -> None:
-        """A machine in the state that is durable.
+        """Build a new state machine from the durable state.
 
-        Until its term is claimed it answers queries only.
+        It serves only queries until its term is claimed.
         """
         self.begun = False
         store, own = self.store, self._identity
@@ -205,9 +217,9 @@ class DirectoryLoop:
         self.driver = self._drive(self.machine, store=store, wire=Speaker(self._wire, self.log))
 
     def _claim_early(self) -> int | StoreError:
-        """Fence a predecessor before loading, or its last commits would be missed.
+        """Fence the previous directory before loading, so that none of its commits are missed.
 
-        Returns the term, or why it is not ours.
+        Return the claimed term, or the error that definitely prevented the claim.
         """
         term = self.store.term + 1
         try:
@@ -220,7 +232,7 @@ class DirectoryLoop:
         return term
 
     def _claim_term(self) -> None:
-        """Begin the machine's term. Its first words leave after they are durable (DUR-1)."""
+        """Start the state machine's term. Its first messages are sent after the commit (DUR-1)."""
         if isinstance(self._early_claim, StoreError):
             raise self._early_claim
         claimed = self._ask_store()
@@ -242,9 +254,11 @@ class DirectoryLoop:
         )
 
     def _ask_store(self) -> int:
-        """Raises StoreFenced if another directory has begun a later term: it leads, and what we
-        know may be old. A commit would tell, but not every answer needs one; and a new term of ours
-        would take the store back.
+        """Return the store's term, or raise StoreFenced if another directory has a later one.
+
+        That directory is then the leader, and this one's state may be stale. A commit would detect
+        this too, but not every response needs a commit, and starting a new term here would take the
+        store back from the leader.
         """
         claimed = self.store.term
         if claimed > self._claimed > 0:
@@ -255,11 +269,11 @@ class DirectoryLoop:
         return claimed
 
     def turn(self) -> int | None:
-        """One turn.
+        """Run one loop iteration, and return an exit code, or None to continue.
 
-        Returns the exit code if the process is to end: 0 asked to, 3 commits keep failing, 5 the
-        store has gone back in time. Raises StoreFenced if a later term has the store, another
-        StoreError if it can't be opened again.
+        The code is 0 after a stop request, 3 if commits keep failing, and 5 if the metadata store
+        was rolled back. Raise StoreFenced if a later term owns the store, and another StoreError if
+        the store cannot be reopened.
         """
         try:
             if not self.begun and self.now() >= self._trouble_until:
@@ -285,9 +299,9 @@ class DirectoryLoop:
         return None
 
     def _note_trouble(self, reason: str) -> None:
-        """A commit surely did not happen.
+        """Suspend the term after a commit that definitely failed.
 
-        What was held for it has not been said, and callers repeat it.
+        The outputs that waited for the commit were never sent, so callers will retry.
         """
         if not self._trouble:
             self.log.error(
@@ -298,14 +312,13 @@ class DirectoryLoop:
         self.begun = self._tries_room = False
 
     def _go_back(self) -> None:
-        """To what the store has, and on in a new term; or, if even its beginning can't be written,
-        with queries alone.
-        """
+        """Reload the stored state and start a new term, or serve only queries if that fails."""
         began = self.now()
         self._read_store()
         try:
             self._claim_term()
-            # Space has appeared since the last attempt: do not wait for a put.
+            # If an earlier attempt failed, space has been freed since. Do not wait for a put to
+            # test it.
             self._tries_room = self._trouble_until > 0
         except (TermEnded, StoreError) as error:
             if isinstance(error, StoreFenced) or not error.definite:
@@ -319,9 +332,9 @@ class DirectoryLoop:
         self._trouble_until = now + max(UNSTORED_PAUSE_MS, UNSTORED_SHARE * (now - began))
 
     def _begin_again(self, error: Exception) -> None:
-        """A new term in this process.
+        """Reopen the metadata store and start a new term in this process.
 
-        What has been read and not answered is dropped: callers repeat it.
+        Queued requests are dropped, so callers will retry them.
         """
         self.log.warning("term ended", reason=str(error), restart=self._failed)
         self._count("terms_ended")
@@ -336,16 +349,14 @@ class DirectoryLoop:
             self._failed += 1
             self._begin_again(again)
 
-    # ---- one turn
-
     @property
     def waiting(self) -> Iterator[tuple[Peer, Any]]:
-        """What has been read and not stepped."""
+        """The messages that have been received but not yet stepped, with their sources."""
         yield from (entry[:2] for entry in (*self._renewals, *self._inbox))
 
     @property
     def due_ms(self) -> int | None:
-        """When the loop wants a turn though nothing has arrived; None: not for itself."""
+        """When the loop must run even without input, or None if nothing is scheduled."""
         if self._inbox:
             return 0
         alarms = self.driver.alarm if self.begun else self._trouble_until, self._throttle.due_ms
@@ -357,7 +368,7 @@ class DirectoryLoop:
 
     def _turn(self) -> None:
         wire = self._wire
-        # On the way out: what has been read is done, nothing more is taken.
+        # During shutdown, finish the queued messages but read no new ones.
         if not self._host.reason:
             due = self.due_ms
             self._read(TURN_MS_MAX if due is None else min(max(0, due - self.now()), TURN_MS_MAX))
@@ -391,7 +402,7 @@ class DirectoryLoop:
             self.figures.said("answer", others, self._host.clock_us())
 
     def _is_within_rate(self, source: Peer, message: Any, now: int) -> bool:
-        """False: the throttle has the message.
+        """Return True if the message may be stepped now, or False if the throttle has taken it.
 
         Session calls, releases and empty lookups (health probes) always pass.
         """
@@ -412,7 +423,7 @@ class DirectoryLoop:
         return passes
 
     def _flush(self) -> None:
-        """One commit for all that was stepped, and how long it took."""
+        """Commit all pending steps together, send their outputs, and record the latency."""
         begun_us = self._host.clock_us()
         self._ask_store()
         self.driver.flush()
@@ -423,8 +434,9 @@ class DirectoryLoop:
         self._tries_room = False
 
     def _read(self, wait_ms: int) -> None:
-        """Take what has arrived, as far as there is room; more stays in the sockets and holds its
-        senders up.
+        """Move received messages into the queues, up to their limit.
+
+        Further input stays in the sockets, which applies backpressure to the senders.
         """
         wire, host = self._wire, self._host
         room = 2 * self.limits.inbox_max
@@ -445,10 +457,10 @@ class DirectoryLoop:
             self._shed()
 
     def _shed(self) -> None:
-        """Above the limit, answer new requests with `Overloaded`; their numbers stay unused.
+        """Refuse the requests beyond `inbox_max` with `Overloaded`.
 
-        These answers may leave at once: no step is held now, so they depend on nothing that is not
-        durable yet.
+        Their sequence numbers are not consumed. The refusals can be sent immediately, because no
+        step awaits a commit, so they reveal only durable state.
         """
         kept: deque[tuple[Peer, Any, int]] = deque()
         overloaded = Refusal(
@@ -470,8 +482,6 @@ class DirectoryLoop:
                 meta.shard, meta.term, message.session, message.sequence, refused
             )
         return answers.Told(meta.shard, meta.term, meta.revision, message.token, refused)
-
-    # ---- who may say what
 
     def _take(self, source: Peer, message: Any, now: int) -> None:
         self._count("inputs")
@@ -503,6 +513,7 @@ class DirectoryLoop:
                 )
 
     def _is_withheld(self, message: Any, now: int) -> bool:
+        """Return whether a failing metadata store prevents stepping this message."""
         if not self.begun:
             return not isinstance(message, commands.Query)
         if not asks_for_room(message):
@@ -511,9 +522,9 @@ class DirectoryLoop:
         return not self._tries_room
 
     def _withhold(self, source: Peer, message: Any) -> None:
-        """Refuse a caller, whose number stays unused.
+        """Refuse a client's request with `NotStored`, without consuming its sequence number.
 
-        Nodes and renewals get no answer: they repeat.
+        Node messages and renewals get no response, because their senders repeat them.
         """
         self._count("withheld")
         if isinstance(message, commands.Command | commands.OpenSession):
@@ -523,14 +534,16 @@ class DirectoryLoop:
             self._answer(source, message, refusal)
 
     def _answer(self, source: Peer, message: Any, refusal: Refusal) -> None:
-        """Refuse a caller here: the machine hears nothing of it."""
+        """Refuse a request in the loop, without stepping the state machine."""
         self.driver.hold(
             Ready(reply=(Reply(source, self._refused(message, refusal)),), alarm=self.driver.alarm)
         )
 
     def _is_its_own(self, source: Peer, message: Any) -> bool:
-        """Whether a node speaks from the address that it gives, and from the one on record if it
-        says to be what is on record.
+        """Return whether a node's message comes from the node's own address.
+
+        The source must match any address in the message. If the message claims the registered
+        incarnation, the source must also match the registered address.
         """
         if (getattr(message, "address", "") or source) != source:
             return False
@@ -546,9 +559,9 @@ class DirectoryLoop:
         self.log.sparse(type(message).__name__, "dropped a message", why=why, peer=source)
 
     def _with_counters(self, ready: Ready) -> Ready:
-        """Status tells what the process and its wire count, too.
+        """Add the process's and the transport's counters to a status response.
 
-        The machine's own state is not touched.
+        The state machine's own state is not modified.
         """
         replies = []
         for reply in ready.reply:
@@ -567,17 +580,15 @@ class DirectoryLoop:
             replies.append(Reply(reply.target, told))
         return evolve(ready, reply=tuple(replies))
 
-    # ---- what is told
-
     def _count(self, name: str) -> None:
         self.figures.count(name)
 
     def why_not_ready(self) -> str:
-        """Why it can't commit now; "" if it can."""
+        """Return why the directory cannot commit now, or "" if it can."""
         return self._trouble or ("" if self.begun else "no term has started")
 
     def flat(self) -> dict[str, int]:
-        """All that machine, loop and wire count, and how much there is of what."""
+        """Return all counters and gauges of the state machine, the loop and the transport."""
         own = self.figures.all(self.machine.state, self._config, self._host.clock_us())
         own |= {"waiting": len(self._inbox), "ready": int(not self.why_not_ready())}
         return self.machine.state.counters | named(own, self._wire.counters) | self.more_figures()

@@ -1,8 +1,8 @@
-"""Flow control at a node: where the bytes of incoming writes go, and when reads start.
+"""Flow control at a node: where incoming writes are received, and when reads start.
 
-A write normally arrives straight in its DRAM slots. All other payloads need buffers, which are
-limited in each direction. Beyond the limit, writes stay in their sockets and reads wait in a queue,
-so overload causes no repeated work.
+A write is normally received directly into its DRAM slots. All other payloads need buffers, which
+are limited in each direction. Beyond the limit, writes stay in their sockets and reads wait in a
+queue, so overload causes no repeated work.
 """
 
 from __future__ import annotations
@@ -31,24 +31,26 @@ if TYPE_CHECKING:
 
 WRITE_BYTES: Final = 32 * MIB
 READ_BYTES: Final = 64 * MIB
-"""Payload bytes outside the tiers. One request may exceed each limit."""
+"""Limits on buffered write and read payloads outside the tiers. One request may exceed each."""
 CLIENT_BYTES: Final = 8 * MIB
-"""One client's share of the read buffers."""
+"""The most read buffer space that one client may use."""
 QUEUE_MAX: Final = 4_096
-"""Queued reads per client."""
+"""Maximum queued reads per client."""
 PATIENCE_MS: Final = {"copy_known": 50, "has_space": 500}
-"""How long a run waits for a reservation that it has overtaken, or for a demotion, before it takes
-buffers and an extra copy.
+"""How long a write waits for its DRAM slots before it uses a buffer and an extra copy.
+
+The key is the failed check: the write has overtaken its reservation, or waits for a demotion.
 """
 NOTICE_MS: Final = 250
 STALL_MS: Final = 1_000
-"""When the read buffers have been full and unchanged for this long, the client with the most unsent
-bytes loses them.
+"""How long the read buffers may stay full and unchanged before responses are dropped.
+
+The responses of the client with the most unsent bytes are dropped.
 """
 
 
 class _Buffered(tuple[Any, ...]):
-    """A payload that returns its size to the budget when its last user, in any thread, drops it."""
+    """A payload that returns its size to the buffer budget when it is freed, in any thread."""
 
     returned: Callable[[int], None]
 
@@ -57,10 +59,10 @@ class _Buffered(tuple[Any, ...]):
 
 
 class Intake:
-    """See the module.
+    """Chooses the buffers for a node's incoming writes, and admits its queued reads.
 
-    Runs in the thread that steps `machine`, so the state cannot change between a check and a socket
-    read.
+    It runs in the thread that steps `machine`, so the state cannot change between a check and a
+    socket read.
     """
 
     def __init__(self, machine: Node, wire: ServerWire, dram: DramTier | None) -> None:
@@ -73,14 +75,12 @@ class Intake:
         self._reads: dict[Peer, dict[str, Read]] = {}
         self._notice_ms = self._moved_ms = self._held = 0
         self.has_worked = False
-        """Storage I/O has completed since the last notices."""
+        """Whether any storage I/O has completed since the last progress notices."""
         self.isolation: Isolation | None = None
         self.has_paused_bulk = False
         self._bulk_bytes = 0
         self._waiting_since: dict[Peer, int] = {}
         wire.sink = self._destination
-
-    # ---- writes
 
     def begin_turn(self) -> None:
         self._bulk_bytes, self.has_paused_bulk = 0, False
@@ -88,7 +88,10 @@ class Intake:
     def _destination(
         self, source: Peer, write: Write, sizes: Sequence[int], waited_ms: int
     ) -> Destination | None:
-        """Low-priority tenants' sockets are read for one slice per loop iteration."""
+        """Choose a write's destination, or return None to make the write wait.
+
+        Low-priority tenants together get one slice of `fetch_bytes` per loop iteration.
+        """
         if not (
             self.isolation
             and self.isolation.table
@@ -103,6 +106,7 @@ class Intake:
     def _place(
         self, source: Peer, write: Write, sizes: Sequence[int], waited_ms: int
     ) -> Destination | None:
+        """Return a write's reserved DRAM slots or a temporary buffer, or None to make it wait."""
         copies = self._machine.state.copies
         copy = copies.get(write.copy)
         reason, check = why_unwritable(copy, source)
@@ -136,14 +140,12 @@ class Intake:
         data.returned = self._returned.append
         return Destination([buffer], data)
 
-    # ---- reads
-
     @property
     def waiting(self) -> int:
         return sum(map(len, self._reads.values()))
 
     def queue(self, source: Peer, read: Read) -> None:
-        """A repetition takes the place of its original."""
+        """Queue a read. A retry replaces the original request."""
         reads = self._reads.setdefault(source, {})
         if len(reads) < QUEUE_MAX:
             reads[read.token] = read
@@ -151,7 +153,7 @@ class Intake:
             self._refuse(source, read.token, "reads_max")
 
     def admitted(self, now_ms: int) -> Iterator[tuple[Peer, Read]]:
-        """The reads that may start now. Clients take turns."""
+        """Yield the queued reads that may start now, serving clients round-robin."""
         if not self._reads:
             return
         loads = [work for work in self._machine.state.works.values() if work.kind is Kind.LOAD]
@@ -185,7 +187,7 @@ class Intake:
         self._wire.reports_sending = bool(self._reads)
 
     def _in_order(self, now_ms: int) -> list[Peer]:
-        """Clients by the deadline of their next read."""
+        """Return the waiting clients, ordered by the deadline of their next read."""
         if not (self.isolation and self.isolation.table):
             return list(self._reads)
         since = self._waiting_since = {
@@ -202,12 +204,10 @@ class Intake:
         sizes = () if copy is None else copy.spec.sizes
         return sum([sizes[block] for block in blocks if 0 <= block < len(sizes)])
 
-    # ---- notices
-
     def reassure(self, now_ms: int) -> None:
-        """While storage I/O makes progress, tell waiting clients so.
+        """Notify waiting clients that their requests are queued, while storage I/O progresses.
 
-        They would otherwise take the node for dead.
+        The clients would otherwise consider the node dead.
         """
         if now_ms < self._notice_ms or not self.has_worked:
             return

@@ -1,6 +1,4 @@
-"""What a caller waits on: a future that the loop alone ends, and the errors with which it may
-end.
-"""
+"""The future of a client call, which only the loop completes, and its errors."""
 
 from __future__ import annotations
 
@@ -34,8 +32,9 @@ class ConnectionEnded(WorldError):
 
 
 class Answer(Future[Any]):
-    """What a call will bring: the `Done`, or what `finish` makes of it, once, in the thread that
-    first asks for the `result`.
+    """The future of a client call, whose result is the `Done` or the value of `finish(done)`.
+
+    `finish` runs once, in the first thread that calls `result`.
     """
 
     def __init__(
@@ -44,15 +43,15 @@ class Answer(Future[Any]):
         super().__init__()
         self._withdraw = withdraw
         self._finish = finish
-        self._guard = threading.Lock()  # over the three below
+        self._guard = threading.Lock()  # guards the next three attributes
         self._is_settled = False
         self._is_unwanted = False
         self._made: tuple[Any, BaseException | None] | None = None
 
     def cancel(self) -> bool:
-        """Ask for the end of the call.
+        """Request cancellation of the call. Return False if it has already ended.
 
-        False if it has ended; else it will, and soon: wait for that before you use its buffers.
+        Otherwise the call ends soon. Wait for that before reusing its buffers.
         """
         with self._guard:
             if self._is_settled:
@@ -62,18 +61,21 @@ class Answer(Future[Any]):
         return True
 
     def settle(self) -> bool:
-        """The call has ended: nobody can cancel it any more. Is its answer still wanted?"""
+        """Mark the call as ended and no longer cancelable. Return whether its result is wanted."""
         with self._guard:
             self._is_settled = True
             return not self._is_unwanted
 
     def unwanted(self) -> None:
-        """The end that `cancel` has asked for."""
+        """Complete the cancellation that `cancel` requested."""
         super().cancel()
         self.set_running_or_notify_cancel()
 
     def untaken(self) -> Done | None:
-        """The answer, if there is one and nobody has had it yet. From now on nobody will."""
+        """Take the call's result, so that no caller can get it any more.
+
+        Return None if the call failed or was canceled, or if the result was already taken.
+        """
         if self.cancelled() or self.exception() is not None:
             return None
         with self._guard:
@@ -91,7 +93,7 @@ class Answer(Future[Any]):
             if self._made is None:
                 try:
                     self._made = self._finish(done), None
-                except BaseException as error:  # noqa: BLE001 - raised below, and whenever somebody asks again
+                except BaseException as error:  # noqa: BLE001  # re-raised below, on every call
                     self._made = None, error
         if self._made[1] is not None:
             raise self._made[1]

@@ -1,8 +1,7 @@
-"""A node's failure detector. It watches messages and storage I/O, and adds the symptoms of partial
-failures to heartbeats.
+"""A node's failure detector, which adds the symptoms of partial failures to heartbeats.
 
-Symptoms only steer placement (`core/directory/records/health.py`), so a wrong one cannot break an
-invariant.
+It watches the node's messages and storage I/O. Symptoms only steer placement
+(`core/directory/records/health.py`), so a wrong one cannot break an invariant.
 """
 
 from __future__ import annotations
@@ -20,23 +19,24 @@ from pinfold.core.node import Node
 from pinfold.core.reports import Heartbeat, Part, Symptom
 
 STALL_MS: Final = 2_000
-"""Storage I/O or a fetch that waits this long is a symptom."""
+"""Storage I/O or a fetch that waits this long is reported as a symptom."""
 HUNG_MS: Final = 10_000
-"""A disk that completes nothing for this long makes the node unready."""
+"""A disk that completes no I/O for this long makes the node unready."""
 HOLD_MS: Final = 5_000
-"""A storage symptom outlasts its cause by this long: a slow medium looks healthy as soon as it is
-avoided.
+"""How long a storage symptom is still reported after its cause was last seen.
+
+A slow disk or store looks healthy as soon as placement avoids it.
 """
 PROBE_MS: Final = 60_000
 """An unreachable node is probed for this long, then forgotten."""
 SLOW_MS, SLOW_BEATS = 250, 3
-"""This many consecutive heartbeats with such a round-trip time are a symptom."""
+"""`SLOW_HEARTBEATS` consecutive round trips of at least `SLOW_MS` are reported as a symptom."""
 DISK: Final = NodeName("")
 COMPLETIONS: Final = frozenset(get_args(events.Completion))
 
 
 class Health:
-    """Stands between the node's driver and its wire."""
+    """A failure detector that sits between a node's driver and its transport."""
 
     def __init__(self, machine: Node, wire: Wire, now: Callable[[], int]) -> None:
         self._machine = machine
@@ -44,14 +44,16 @@ class Health:
         self._now = now
         self.demands: Callable[[int], tuple[tuple[str, int, int], ...]] = lambda _now: ()
         self._lease_ms = 0
-        self._renewed: dict[str, int] = {}  # by directory
-        self._beat: dict[str, int] = {}  # by directory: when its oldest unanswered heartbeat left
+        self._renewed: dict[str, int] = {}  # time of the last lease renewal, by directory
+        # Send time of the oldest unanswered heartbeat, by directory.
+        self._beat: dict[str, int] = {}
         self._round_trips: deque[int] = deque([0], SLOW_BEATS)
-        self._jobs: dict[int, tuple[NodeName, int]] = {}  # medium and start, oldest first
+        self._jobs: dict[int, tuple[NodeName, int]] = {}  # medium and start time, oldest first
         self._listings: dict[int, NodeName] = {}
         self._progress: dict[NodeName, int] = {}
-        self._media: dict[NodeName, tuple[str, int]] = {}  # symptom, and when it was last seen
-        self._awaited: dict[str, int] = {}  # by node address: when its oldest unanswered read left
+        self._media: dict[NodeName, tuple[str, int]] = {}  # symptom text and last time seen
+        # Send time of the oldest unanswered read, by node address.
+        self._awaited: dict[str, int] = {}
 
     def send(self, target: str, message: Any) -> None:
         if type(message) is Heartbeat:
@@ -86,13 +88,14 @@ class Health:
             if medium is not None:
                 self._progress[medium] = now
                 reason = event.reason if isinstance(event, events.WorkFailed) else None
-                # A disk that is only small fails no put.
+                # A full disk is a symptom only if it fails a request. Otherwise it is merely small.
                 if reason is Reason.NO_SPACE and (medium or ready.reply):
                     self._media[medium] = "is full", now
                 elif reason is Reason.FAILED and medium:
                     self._media[medium] = "returns I/O errors", now
 
     def why_not_ready(self) -> str:
+        """Return why the node's lease or disk makes it unready, or "" if both are healthy."""
         now = self._now()
         if any(now - renewed > self._lease_ms for renewed in self._renewed.values()):
             return "the directory has not renewed the lease"
@@ -118,9 +121,9 @@ class Health:
             )
 
     def _oldest(self) -> dict[NodeName, int]:
-        """When the oldest job of each medium began.
+        """Return the start time of the oldest storage operation on each disk or shared store.
 
-        A job that queues behind a store's job on the same copy is left out.
+        A disk operation that waits for a shared-store operation on the same copy is excluded.
         """
         works, jobs = self._machine.state.works, self._jobs
         blocked = {
@@ -142,7 +145,7 @@ class Health:
             for medium, since in self._oldest().items()
             if now - since >= STALL_MS
         }
-        # A stalled disk also stalls the copies from it to a store.
+        # A stalled disk also stalls copies from it to a shared store, so blame only the disk.
         for medium in [DISK] if DISK in stalled else stalled:
             self._media[medium] = f"is slow or hung: I/O has waited {stalled[medium]} ms", now
         for medium, (what, seen) in self._media.items():
@@ -154,7 +157,10 @@ class Health:
                 )
 
     def _of_peers(self) -> Iterator[Symptom]:
-        """Also probes each silent node with an empty read. Its refusal ends the symptom."""
+        """Yield a symptom for each unresponsive node, and probe that node with an empty read.
+
+        The node's refusal of the probe clears the symptom.
+        """
         now = self._now()
         self._awaited = {
             peer: since for peer, since in self._awaited.items() if now - since < PROBE_MS
@@ -169,7 +175,7 @@ class Health:
 
 
 def _medium(work: Transfer) -> NodeName | None:
-    """The store or the disk that a job uses; None for memory."""
+    """Return the name of the shared store that an operation uses, `DISK`, or None for memory."""
     assert not isinstance(work, ListStore)
     source, target = (
         (work.source, work.target)

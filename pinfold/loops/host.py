@@ -1,4 +1,4 @@
-"""The event loops of the directory, node and client: step the received events, commit, then send.
+"""The interface between an event loop and the process that runs it.
 
 The clock, transport, metadata store and storage I/O are injected. `pinfold.processes` and
 `pinfold.client` supply real ones and `pinfold.verify.simulator` virtual ones, so the simulator
@@ -10,16 +10,17 @@ from __future__ import annotations
 from typing import Protocol
 
 TURN_MS_MAX = 1_000
-"""A loop turns at least this often."""
+"""Maximum time that a loop waits for input before it runs another iteration."""
 
 
 class Host(Protocol):
-    """The process around a loop: its time, and why it should end.
+    """The process that runs a loop, which provides its clock and its stop signal.
 
-    - `clock_us`: microseconds since any beginning; never goes back.
-    - `pause`: let time pass; nothing else happens in this process.
-    - `reason`: "" while the process should go on. `fds`: what is readable when that may have
-      changed; `look` then finds out.
+    - `clock_us`: return monotonic time in microseconds, from any origin.
+    - `pause`: block the whole process for a while.
+    - `stop_reason`: why the process should exit, or "" while it should keep running.
+    - `fds`: descriptors that become readable when `stop_reason` may have changed.
+    - `on_readable`: handle the readable descriptors, and update `stop_reason`.
     """
 
     reason: str

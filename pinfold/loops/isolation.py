@@ -31,7 +31,7 @@ def delay_ms(traffic: int, limits: TenantLimits) -> int:
 
 
 class Isolation:
-    """See the module."""
+    """Enforces tenants' read limits and priorities at a node."""
 
     def __init__(self, machine: Node, refuse: Callable[[Peer, Any, Refusal], None]) -> None:
         self.table: dict[str, TenantLimits] = {}
@@ -48,7 +48,10 @@ class Isolation:
         )
 
     def demands(self, now: int) -> tuple[tuple[str, int, int], ...]:
-        """For a heartbeat. A tenant that had to wait could use its whole limit here."""
+        """Return each tenant's demand and delayed-request count for a heartbeat, and reset them.
+
+        A tenant that was throttled is reported as demanding its whole limit.
+        """
         throttle, elapsed = self.throttle, max(1, now - self._reported_ms)
         wanted = {tenant: min(WHOLE, spent // elapsed) for tenant, spent in throttle.spent.items()}
         wanted |= dict.fromkeys(throttle.delayed, WHOLE)
@@ -65,9 +68,10 @@ class Isolation:
         return UNLIMITED if copy is None else limits_of(self.table, copy.spec.key.tenant)
 
     def admits(self, source: Peer, read: Read, caller: str, now: int) -> bool:
-        """False: the throttle has the read.
+        """Return True if a read may proceed, or False if the throttle has taken it.
 
-        `caller` is the tenant of the sender's key, which cannot pose as a node.
+        `caller` is the tenant of the sender's access key, or "" if it has none. Fetches by nodes
+        are exempt, but a tenant's key cannot claim that exemption.
         """
         copy = self._machine.state.copies.get(read.copy)
         if copy is None or (caller != copy.spec.key.tenant if caller else read.patient):
@@ -88,7 +92,10 @@ class Isolation:
         return sum([sizes[block] for block in set(request.blocks) if 0 <= block < len(sizes)])
 
     def defers(self, source: Peer, request: Read | Write, now: int) -> bool:
-        """Queue a migration's read, or any request of a low-priority tenant, for `deferred`."""
+        """Queue a migration's read or a low-priority tenant's request, and return whether it did.
+
+        `take_deferred` returns the queued requests.
+        """
         limits = self.limits(request)
         traffic = WRITE if isinstance(request, Write) else MIGRATION if request.patient else ONLINE
         if (traffic != MIGRATION and limits.priority != "low") or len(
@@ -102,8 +109,9 @@ class Isolation:
         return True
 
     def deferred(self, now: int) -> Iterator[tuple[Peer, Read | Write]]:
-        """One loop iteration's background requests: a slice, which is all that an online read waits
-        for, and the overdue.
+        """Yield the background requests for one loop iteration: one slice, plus all overdue ones.
+
+        The slice of `fetch_bytes` bounds how long an online read waits behind background work.
         """
         left = self._machine.config.fetch_bytes
         while self.background and (left > 0 or self.background[0][0] <= now):
@@ -112,8 +120,9 @@ class Isolation:
             yield source, request
 
     def urgency(self, work: Transfer) -> tuple[int, bool]:
-        """The delay of storage I/O, and whether it is bulk work, which also leaves the disk to
-        waiting reads.
+        """Return a storage operation's scheduling delay, and whether it is bulk work.
+
+        Bulk work also yields the disk to waiting reads.
         """
         if isinstance(work, ReleaseInstance | ListStore):
             return delay_ms(ONLINE, UNLIMITED), False

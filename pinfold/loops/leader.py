@@ -1,4 +1,4 @@
-"""Following the leader among the addresses of one directory.
+"""Leader discovery among the addresses of one directory.
 
 Only the leader listens, and the highest term identifies it.
 """
@@ -14,13 +14,14 @@ from pinfold.core.reports import Heartbeat, Inventory, Register, Report
 from pinfold.transport.base import PolledWire
 
 DOUBT_MS: Final = 100
-"""When the leader has owed a response for this long, requests go to every address."""
+"""If the leader has not responded for this long, requests are sent to every address."""
 
 
 class LeaderWire:
-    """Wraps a transport so that `addresses` act as one peer, which responds under the first
-    address. The protocol tolerates the duplicates that this causes. `follows` is called with each
-    new leader.
+    """A transport wrapper that makes a directory's `addresses` act as one peer.
+
+    Responses appear to come from the first address. The protocol tolerates the duplicates that this
+    causes. `on_new_leader` is called with the address of each new leader.
     """
 
     def __init__(
@@ -35,8 +36,9 @@ class LeaderWire:
         self._doubt_ms: int | None = now_ms()
         self._down: set[Peer] = set()
         self._renewal: tuple[int, Heartbeat | Register] | None = None
-        """A node's last renewal and when to repeat it, so that a new leader need not wait for the
-        next one.
+        """When to repeat a node's last lease renewal, and that renewal.
+
+        Repeating it saves a new leader from waiting for the next one.
         """
 
     def __getattr__(self, name: str) -> Any:
@@ -47,7 +49,7 @@ class LeaderWire:
             self._wire.send(target, message)
             return
         self._wire.send(self._leader, message)
-        # No response is due, and a new leader asks for an inventory.
+        # These messages get no response. A new leader requests an inventory anyway.
         if isinstance(message, Report | Inventory):
             return
         now = self._now_ms()
@@ -72,7 +74,7 @@ class LeaderWire:
         return found
 
     def unreachable(self) -> list[PeerUnreachable]:
-        """The directory is unreachable only if all its addresses are."""
+        """Return the unreachable peers, including the directory only if all its addresses are."""
         found = self._wire.unreachable()
         lost = {each.peer for each in found if each.peer in self._addresses}
         self._down |= lost

@@ -1,14 +1,14 @@
-"""Structured logs: one event a line, with the names of what it is about, on stderr and nowhere
-else.
+"""Structured logging to stderr, with one event per line.
 
     log = make_log("directory", level="info", form="json", shard=0)
-    log.info("lease lapsed", node="n1", epoch=7)
+    log.info("node lease expired", node="n1", epoch=7)
 
-    {"time": "2026-01-31T12:00:00.123Z", "level": "info", "process": "directory", "event": "lease lapsed", "node": "n1", ...}
+    {"time": "2026-01-31T12:00:00.123Z", "level": "info", "process": "directory",
+     "event": "node lease expired", "node": "n1", ...}
 
-An event is a fixed sentence and never has values in it; values are fields, so that lines can be
-counted and searched by them. `WORDS` are the fields that mean the same everywhere; `fields_of`
-finds them in any message of the protocol.
+An event is a fixed phrase without values. Values go into fields, so that lines can be counted and
+searched by them. `COMMON_FIELDS` lists the fields that mean the same everywhere, and
+`extract_log_fields` finds them in any protocol message.
 """
 
 from __future__ import annotations
@@ -47,16 +47,17 @@ WORDS: Final = (
     "sequence",
     "peer",
 )
-"""The fields with one meaning, in the order in which a line shows them."""
+"""Log fields that mean the same everywhere, in the order in which a line shows them."""
 
 SPARSE_MAX: Final = 10
 SPARSE_S: Final = 60.0
-"""A warning that a peer can cause at will is logged `SPARSE_MAX` times in `SPARSE_S` seconds; the
-others are only counted.
+"""The rate limit for warnings that a peer can trigger at will.
+
+Each is logged `RATE_LIMIT_COUNT` times per `RATE_LIMIT_S` seconds. Further ones are only counted.
 """
 
 TEXT_MAX: Final = 512
-"""Characters of one value; what comes from a peer must not fill a disk."""
+"""Maximum characters of one logged value, so that a peer's input cannot fill the disk."""
 
 _UNSAFE: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
 
@@ -64,13 +65,13 @@ _UNSAFE: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud80
 def printable(line: str) -> str:
     """Escape line breaks, terminal controls, bidirectional overrides and surrogates.
 
-    A line of JSON keeps its value.
+    The escapes are JSON's, so a JSON line keeps its value.
     """
     return _UNSAFE.sub(lambda found: json.dumps(found[0])[1:-1], line)
 
 
 def plain(value: Any) -> Any:
-    """A value as JSON has it: ids as people write them, long texts cut."""
+    """Convert a value for JSON, with IDs in their readable form and long values truncated."""
     if isinstance(value, bool | int | float) or value is None:
         return value
     if isinstance(value, bytes | memoryview):
@@ -86,10 +87,10 @@ def plain(value: Any) -> Any:
 
 @define
 class Log:
-    """`threshold` as in `LEVELS`; `form` is `human` or `json`.
+    """A structured logger. `threshold` is a value of `LEVELS`, and `form` is `human` or `json`.
 
-    A line that can't be written (a closed pipe, a full disk) is left out, and the next one is tried
-    again.
+    A line that cannot be written (a closed pipe, a full disk) is dropped, and later lines are still
+    attempted.
     """
 
     process: str
@@ -100,13 +101,13 @@ class Log:
     _told: dict[tuple[str, str], tuple[float, int]] = field(factory=dict)
 
     def bind(self, **fields: Any) -> Log:
-        """A log whose lines all have these fields too."""
+        """Return a logger that adds these fields to every line."""
         return Log(
             self.process, self.threshold, self.form, self.stream, self.bound | fields, self._told
         )
 
     def enabled(self, level: str) -> bool:
-        """Whether a line of this level would be told; for fields that are dear to make."""
+        """Return whether this level is logged, so that callers can skip computing costly fields."""
         return LEVELS[level] >= self.threshold
 
     def debug(self, event: str, **fields: Any) -> None:
@@ -122,9 +123,7 @@ class Log:
         self.tell("error", event, fields)
 
     def sparse(self, kind: str, event: str, **fields: Any) -> None:
-        """A warning about something that a peer can cause at will; `kind` is what is counted,
-        together with the event.
-        """
+        """Log a warning that a peer can trigger at will, rate-limited per `event` and `kind`."""
         now = time.monotonic()
         began, count = self._told.get((event, kind), (now, 0))
         if now - began >= SPARSE_S:
@@ -174,10 +173,8 @@ def make_log(process: str, *, level: str = "info", form: str = "human", **bound:
     return Log(process, LEVELS[level], form, bound=bound)
 
 
-# ---- fields of a message
-
 _INNER: Final = ("body", "spec", "key", "answer", "refusal", "op")
-"""Fields that lead to another record in which there may be more."""
+"""Fields that hold a nested record, which may contain more log fields."""
 
 _ALSO: Final = {
     "blocks": "block",
@@ -190,8 +187,9 @@ _ALSO: Final = {
 
 
 def fields_of(message: Any) -> dict[str, Any]:
-    """What a message of the protocol is about: the `WORDS` found in it and in what it carries, the
-    outermost counts.
+    """Return the log fields of a protocol message and of the records nested in it.
+
+    These include its `COMMON_FIELDS`. If a field occurs more than once, the outermost one wins.
     """
     found: dict[str, Any] = {"kind": type(message).__name__}
     inner = [message]
@@ -213,5 +211,5 @@ def fields_of(message: Any) -> dict[str, Any]:
                 if value not in ("", b"", None):
                     found.setdefault(word, value)
     if trace_of(message):
-        found["trace"] = trace_of(message)[3:35]  # the id in a `traceparent`, if it is one
+        found["trace"] = trace_of(message)[3:35]  # the trace ID within a `traceparent`
     return found

@@ -1,12 +1,15 @@
-"""The loop of a node: its machine between a wire, byte work, and the folders that keep its bytes.
+"""A node's event loop, which connects its state machine to a transport, storage I/O and disk.
 
-    turn:  poll -> messages, each only from who may say it -> completions of byte work -> Tick if it
-           is due
+One iteration:
 
-A life begins with what lies on the disk (`recover`): each file's header is read, and what was
-published whole becomes `InstanceFound`, before the first `Tick` registers the node. Bytes are
-compared when they are read. Asked to end, a node first writes to its SSD what is in memory alone,
-and serves on meanwhile, for `Limits.stop_ms` at most.
+    poll -> messages from authorized senders -> storage I/O completions -> Tick, if due
+
+At startup, the node reads the header of each file on its disk. Every completely published copy
+becomes an `InstanceFound` before the first `Tick` registers the node. Contents are verified when
+they are read.
+
+On a stop request, the node flushes its memory-only copies to SSD for at most `Limits.stop_ms`, and
+keeps serving meanwhile.
 """
 
 from __future__ import annotations
@@ -39,32 +42,32 @@ if TYPE_CHECKING:
     from pinfold.loops.flow_control import Intake
 
 ROUNDS_MAX: Final = 64
-"""How often one turn looks for completions of work that it has just submitted; then it looks at the
-wire again.
-"""
+"""Maximum rounds of submitting storage I/O and polling its completions, between network polls."""
 
 ROUTINE: Final = frozenset({orders.Order, requests.Write, requests.Read, *DONE})
 """Events that are logged only at debug level."""
 REQUESTS = requests.NodeRequest | requests.HaveRead
 
 MESSAGES_MAX: Final = 16
-"""Messages taken before their work is started, so that a burst does not exceed the limits on
-running work.
+"""Messages stepped before their storage I/O is started.
+
+This keeps a burst from exceeding the limits on in-flight operations.
 """
 
 SILENCE_MS: Final = 10_000
-"""A directory that has said nothing for so long is named in the log, again and again."""
+"""A warning is logged each time a directory has been silent for this long."""
 
 READ_TIMES_MAX: Final = 2**24
-"""So often nobody reads a copy before he tells of it. The sum has to fit into a heartbeat, or none
-arrives.
+"""The largest plausible read count that a client reports for one copy.
+
+Larger counts are rejected, because a sum too large to encode would block all heartbeats.
 """
 
 
 class PolledWork(ByteWork, Protocol):
-    """Byte work whose completions are fetched; `fileno` can be read when there are some.
+    """A storage I/O port whose completions are polled. `fileno` is readable when some are ready.
 
-    `worked` is told how long each job has waited and how long it took, in us.
+    `on_timing` receives each operation with its queueing time and its duration, in microseconds.
     """
 
     worked: Callable[[Transfer, int, int], None] | None
@@ -77,20 +80,21 @@ class PolledWork(ByteWork, Protocol):
 
 @frozen
 class Limits:
-    """What bounds the loop, beside the machine's own configuration."""
+    """Limits of the node loop, in addition to the state machine's configuration."""
 
     stop_ms: int = 20_000
-    """How long a node that is asked to end may write its memory to its SSD; 0: not at all."""
+    """How long a stopping node may flush its memory to SSD. 0 disables the flush."""
     ephemeral: bool = False
-    """Its disk comes empty with a new machine: one without a mark is a new one, not away."""
+    """Whether a new host gets an empty disk, so that an unmarked disk is new, not unavailable."""
 
 
 class NodeLoop:
-    """See the module. `folders`: every folder with bytes, by the name of its place: the node's own
-    for its disk, or a store's.
+    """Runs a node state machine with its transport, storage I/O and data folders.
 
-    `read_again` is given the copies that can't be read at the start; `found` is where those that
-    can be read later come from.
+    `folders` maps the node's own name to its disk, and the name of each shared store to that store.
+
+    `retry_unreadable` receives the copies that cannot be read at startup. Those that become
+    readable later arrive in `found`.
     """
 
     def __init__(
@@ -135,27 +139,26 @@ class NodeLoop:
         self._incarnation = 0
         self._holder = Peer("")
         self._heard_ms = dict.fromkeys(machine.config.directories, self.now())
-        """When each directory was last heard, or named as silent."""
+        """When each directory last sent a message, or was last logged as silent."""
         self._awake_ms = self.now()
         self._end_by: int | None = None
 
     def now(self) -> int:
-        """The machine's time, in ms."""
+        """Return the state machine's time in milliseconds."""
         return self._host.clock_us() // 1_000
 
-    # ---- a life
-
     def begin(self) -> None:
-        """Take stock of the disk, and register. Raises TierError if the disk can't be listed."""
+        """Recover the copies on disk and register. Raise TierError if the disk cannot be listed."""
         if self._name in self._folders:
             self._recover(self._folders[self._name])
         self.step(events.Tick())
         self.driver.flush()
 
     def _recover(self, ssd: FolderTier) -> None:
-        """Tell the machine what is on the disk.
+        """Report the copies on disk to the state machine.
 
-        Only headers are read: whoever reads everything first is given up meanwhile.
+        Only headers are read, because the directory would give up on a node that first read all its
+        data.
         """
         report = ssd.scan(verify_bytes=False)
         for found in report.found:
@@ -195,7 +198,7 @@ class NodeLoop:
         )
 
     def _release_damaged(self) -> None:
-        """What is surely wrong gives its room back: the directory has heard that it is missing."""
+        """Free the corrupt copies found at startup, which the directory treats as missing."""
         for damage in self._damaged:
             self.log.warning(
                 "damaged copy released",
@@ -215,10 +218,11 @@ class NodeLoop:
         self._damaged = ()
 
     def _claim(self, told: orders.OtherCluster) -> None:
-        """Compare the marks of our folders with the cluster that we are about to join.
+        """Check the marks of the node's folders against the cluster that it is about to join.
 
-        Raises TierError if one is another's, or if our disk is away. A store that is away does not
-        end a node: what is asked of it fails until it is there.
+        Raise TierError if a folder belongs to another cluster, or if the node's disk is
+        unavailable. An unavailable shared store does not stop the node: operations on it fail until
+        it returns.
         """
         for name, folder in self._folders.items():
             marked = name in told.marked and not (name == told.node and self._limits.ephemeral)
@@ -231,10 +235,10 @@ class NodeLoop:
         self._release_damaged()
 
     def turn(self) -> int | None:
-        """One turn.
+        """Run one loop iteration, and return an exit code, or None to continue.
 
-        Returns the exit code if the process is to end: 0 it was asked to, 5 another process has its
-        name. Raises TierError for a disk that is away or another's.
+        The code is 0 after a stop request, and 5 if another process holds the node's name. Raise
+        TierError if the disk is unavailable or belongs to another cluster.
         """
         self._turn()
         state = self.machine.state
@@ -270,11 +274,9 @@ class NodeLoop:
                 peer=self._holder,
             )
 
-    # ---- one turn
-
     @property
     def due_ms(self) -> int | None:
-        """When the loop wants a turn though nothing has arrived; None: not for itself."""
+        """When the loop must run even without input, or None if nothing is scheduled."""
         if self._isolation.background or (
             self._intake is not None and self._intake.has_paused_bulk
         ):
@@ -360,11 +362,12 @@ class NodeLoop:
         self.driver.hold(Ready(reply=(Reply(source, refused),), alarm=self.driver.alarm))
 
     def _tell_silence(self) -> None:
-        """Whoever has started a node with a wrong endpoint, or before its directory, sees why
-        nothing happens.
+        """Warn about each directory that has been silent for `SILENCE_MS`.
+
+        This helps an operator who started the node with a wrong endpoint, or before its directory.
         """
         now = self.now()
-        # We stood still ourselves: what was said meanwhile is not heard yet.
+        # This process has stalled, so the directory's messages may simply be unread.
         if now - self._awake_ms >= SILENCE_MS:
             self._heard_ms = dict.fromkeys(self._heard_ms, now)
         self._awake_ms = now
@@ -383,7 +386,7 @@ class NodeLoop:
         self._speaker.flush()
 
     def _work(self) -> None:
-        """Let outputs leave, and take completions, which for work in memory are there at once."""
+        """Flush outputs and step storage I/O completions, which are immediate for memory."""
         for _ in range(ROUNDS_MAX):
             self.driver.flush()
             done = self._bytework.poll()
@@ -411,7 +414,8 @@ class NodeLoop:
             if isinstance(message, orders.OtherCluster) and message.boot == self.machine.boot:
                 self._claim(message)
             if source in self._heard_ms:
-                # Who waits for its name asks again when the other one's lease is over.
+                # A node that waits for its name retries only when the holder's lease ends, so
+                # silence until then is expected.
                 self._heard_ms[source] = self.now() + getattr(message, "left_ms", 0)
                 if type(message) is orders.HeartbeatSeen:
                     self._isolation.update(message)
@@ -425,7 +429,7 @@ class NodeLoop:
         self.log.sparse(type(message).__name__, what, why=why, peer=source)
 
     def _serve(self, source: Peer, message: Any, roles: Roles) -> None:
-        """A request, as far as the role of its sender's key allows it."""
+        """Serve a request to the extent that the role of the sender's access key permits."""
         heard = roles.at_node(source, message, self._tenant_of)
         if isinstance(heard, Refusal):
             self._refuse(
@@ -450,8 +454,10 @@ class NodeLoop:
         return None if found is None else found.spec.key.tenant
 
     def _may_say(self, source: Peer, message: Any) -> bool:
-        """A client asks for itself, a node sends blocks if it was asked for them, all else is for
-        the directory to say.
+        """Return whether `source` may send this message.
+
+        A client may send only its own requests, and a node only the blocks that it was asked for.
+        All other messages must come from the directory.
         """
         state = self.machine.state
         if isinstance(message, REQUESTS):
@@ -463,7 +469,7 @@ class NodeLoop:
         return link is not None and link.peer == source
 
     def step(self, event: Any) -> None:
-        """Step the machine; what comes of it leaves with the next turn, or with this one."""
+        """Step the state machine. Its outputs are sent in this loop iteration or the next."""
         now_us, links = self._host.clock_us(), self.machine.state.links
         kind = type(event)
         shard = event.shard if kind is orders.Order else None
@@ -473,7 +479,8 @@ class NodeLoop:
             self.driver.hold(ready)
         else:
             ready = self.driver.handle(event, now_us // 1_000)
-        # An order that is taken leaves its number there.
+        # An accepted order updates the link with its number, so an unchanged link means it was
+        # fenced.
         if shard is not None and links.get(shard) is before:
             self.figures.count("fenced.order")
         self.figures.hear(event, ready, now_us)
@@ -508,17 +515,15 @@ class NodeLoop:
         for reply in ready.reply:
             self.log.debug("responded", **(fields_of(reply.message) | {"peer": reply.target}))
 
-    # ---- what is counted
-
     def why_not_ready(self) -> str:
-        """Why it is of no use now; "" if it is."""
+        """Return why the node is not ready to serve, or "" if it is."""
         if self._end_by is not None or self.machine.state.fenced:
             return "shutting down"
         registered = all(link.registered for link in self.machine.state.links.values())
         return self._health.why_not_ready() if registered else "not registered with the directory"
 
     def flat(self) -> dict[str, int]:
-        """All that loop and wire count, and how much there is of what."""
+        """Return all counters and gauges of the loop and the transport."""
         own, queued = (
             self.figures.all(self.machine.state),
             self._intake.waiting if self._intake else 0,
@@ -530,7 +535,7 @@ class NodeLoop:
         return named(own, self._wire.counters)
 
     def _with_counters(self, ready: Ready) -> Ready:
-        """What a node says of itself has what its process counts, too."""
+        """Add the process's counters to a `NodeStatus` response."""
         told = tuple(sorted(self.flat().items()))
         replies = [
             Reply(reply.target, evolve(reply.message, counters=told))

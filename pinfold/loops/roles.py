@@ -1,14 +1,13 @@
-"""What a peer may say, by the role of its key. Everybody may say everything where there are no
-keys.
+"""Authorization: the messages that each role may send. Without access keys, all are allowed.
 
-    directory        orders and notices to nodes (they know it by its address)
-    node:NAME        reports in its own name, and drains itself; reads at other nodes
-    client:TENANT    all that a connection offers, with the groups of its tenant
-    admin            all that a connection offers
+    directory        orders and notices to nodes, which recognize it by its address
+    node:NAME        reports in its own name, a drain of itself, and reads at other nodes
+    client:TENANT    all client operations, on the groups of its tenant
+    admin            all client operations
 
-The wire has proved whose key is in a peer's name (`transport/keys.py`). A directory's machine hears
-for which tenant a client speaks, and answers by that (`events.ForTenant`). A node knows a copy's
-tenant from the order that made it.
+The transport has already authenticated the key in a peer's name (`transport/keys.py`). The
+directory's state machine receives a client's tenant with each request (`events.ForTenant`), and
+responds accordingly. A node learns a copy's tenant from the order that created the copy.
 """
 
 from __future__ import annotations
@@ -27,19 +26,19 @@ ADMIN: Final = "admin"
 NODE: Final = "node"
 CLIENT: Final = "client"
 ROLE: Final = re.compile(r"directory|admin|(node|client):[A-Za-z0-9_.-]{1,128}")
-"""A tenant's name stands before those of its sessions, apart from them by a slash."""
+"""Valid roles. Names exclude the slash, which separates a tenant from its session names."""
 
 REPORTS: Final = (reports.Register, reports.Heartbeat, reports.Inventory, reports.Report)
 OF_COPIES: Final = (requests.Write, requests.EndWrite, requests.AbortWrite, requests.Read)
-"""What a client asks of a node for a copy."""
+"""Client requests to a node that refer to one copy."""
 
 FORBIDDEN: Final = Refusal("Forbidden", check="role")
 NOT_THERE: Final = Refusal("StaleCopy", check="copy_known")
-"""What a node says of a copy that it does not have."""
+"""A node's refusal for an unknown copy, also used to hide other tenants' copies."""
 
 
 def check_role(role: str) -> str:
-    """The role, if it is one. Raises ValueError."""
+    """Return the role in normalized form. Raise ValueError if it is invalid."""
     kind, colon, name = role.partition(":")
     role = kind.strip().lower() + colon + name.strip()
     if ROLE.fullmatch(role) is None:
@@ -51,7 +50,7 @@ def check_role(role: str) -> str:
 
 
 def _drains(message: Any, node: NodeName) -> bool:
-    """Whether this belongs to what `pinfold drain` says of a node."""
+    """Return whether a message is one that `pinfold drain` sends to drain this node."""
     if isinstance(message, commands.Command):
         return isinstance(message.body, commands.Cancel) or message.body in (
             commands.Drain(node),
@@ -63,7 +62,10 @@ def _drains(message: Any, node: NodeName) -> bool:
 
 
 class Roles:
-    """See the module. A loop without them has no keys."""
+    """Authorizes messages by the role of the sender's access key.
+
+    A loop without a `Roles` object runs without authentication.
+    """
 
     def __init__(self, guests: Guests) -> None:
         self._guests = guests
@@ -73,9 +75,7 @@ class Roles:
         return kind, name
 
     def at_directory(self, source: str, message: Any) -> Any:
-        """The message as the directory's machine is to hear it; None: it is not for this peer to
-        say.
-        """
+        """Return the event to step at the directory, or None if the sender may not send it."""
         kind, name = self._of(source)
         if isinstance(message, REPORTS):
             return message if (kind, name) == (NODE, message.node) else None
@@ -88,9 +88,9 @@ class Roles:
         )
 
     def at_node(self, source: str, message: Any, tenant_of: Callable[[CopyId], str | None]) -> Any:
-        """What a node is to hear of a request, or the refusal that answers it.
+        """Return the permitted form of a request to a node, or the refusal to respond with.
 
-        `tenant_of` a copy: None if there is none.
+        `tenant_of` returns a copy's tenant, or None if the copy does not exist.
         """
         kind, name = self._of(source)
         if kind == ADMIN or (kind == NODE and isinstance(message, requests.Read)):
@@ -106,21 +106,22 @@ class Roles:
         return message if isinstance(message, requests.NodeStat) else FORBIDDEN
 
     def may_map(self, source: str, tenant: str) -> bool:
-        """Whether a process may read all memory of a node by itself, where only groups of `tenant`
-        come into it ("": of all).
+        """Return whether a peer may map all of a node's shared memory.
+
+        `tenant` is the only tenant whose groups that memory holds, or "" if it holds any tenant's.
         """
         return self._of(source) in ((ADMIN, ""), (CLIENT, tenant))
 
     def tenant_of(self, source: str) -> str:
-        """The tenant of a client's key; "" for other roles."""
+        """Return the tenant of a client's access key, or "" for other roles."""
         kind, name = self._of(source)
         return name if kind == CLIENT else ""
 
     def sessions_of(self, source: str) -> str:
-        """How the names of the sessions begin of which it may know."""
+        """Return the prefix of the session names that a peer may see, or "" for all sessions."""
         kind, name = self._of(source)
         return "" if kind == ADMIN else f"{name}/"
 
     def sees_all(self, source: str) -> bool:
-        """Whether it may know what others do; else it is told sums."""
+        """Return whether a peer may see other clients' activity, instead of only totals."""
         return self._of(source)[0] == ADMIN

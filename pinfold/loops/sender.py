@@ -1,7 +1,4 @@
-"""The wire as a driver sees it: what can't be encoded is a bug of ours towards one peer.
-
-It is logged, and others are served.
-"""
+"""Transport wrappers through which a server's driver sends messages."""
 
 from __future__ import annotations
 
@@ -14,7 +11,10 @@ from pinfold.transport.base import MisuseError
 
 
 class Speaker:
-    """See the module."""
+    """A transport wrapper that logs an unserializable message instead of raising.
+
+    Such a message is a local bug that affects one peer, so the other peers are still served.
+    """
 
     def __init__(self, wire: Wire, log: Log) -> None:
         self._wire = wire
@@ -28,9 +28,9 @@ class Speaker:
 
 
 class ReportBatcher(Speaker):
-    """Joins a node's consecutive reports into one, which the directory applies in one step.
+    """Merges a node's consecutive reports into one, which the directory applies in one step.
 
-    The order per peer is kept.
+    Messages to each peer stay in order.
     """
 
     FACTS_MAX = 256

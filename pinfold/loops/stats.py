@@ -1,15 +1,13 @@
-"""What a loop counts and times, in plain numbers. Nobody decides by them: they are for people, and
-for monitoring.
+"""Counters and latency histograms of the event loops, used only for monitoring.
 
-    figures.count("hits.DRAM")             # a name, and what tells its series apart behind points
-    figures.took("storage.load.SSD", us)
-    figures.flat()                         # {"hits.DRAM": 1, "storage.load.SSD/7": 1,
-                                           "storage.load.SSD/us": 1250}
+    stats.count_event("hits.DRAM")  # a name, then label values after dots
+    stats.record_latency("storage.load.SSD", us)
+    stats.flatten()  # {"hits.DRAM": 1, "storage.load.SSD/7": 1, "storage.load.SSD/us": 1250}
 
-A time falls into one of a few fixed steps. So one costs far less than what it measures, and the
-times of several processes can be added, those of two instants subtracted, and the P99 read off what
-is left. `DirectoryFigures` and `NodeFigures` look at what a machine takes and says: neither has to
-know that it is watched.
+A latency falls into one of a few fixed buckets. Recording it therefore costs far less than the
+measured operation, and histograms can be summed across processes or subtracted between two samples
+before a p99 is computed. `DirectoryStats` and `NodeStats` observe a state machine's inputs and
+outputs, so the state machines need no instrumentation.
 """
 
 from __future__ import annotations
@@ -61,23 +59,23 @@ from pinfold.loops.traces import Tracer, trace_of, trace_of_move
 from pinfold.transport.base import Counters
 
 STEPS_US: Final = tuple(digit * 10**power for power in range(1, 8) for digit in (1, 2, 5))
-"""The upper ends of the steps: 10 us to 50 s. What takes longer has a step of its own."""
+"""Upper bounds of the histogram buckets, from 10 us to 50 s. One more bucket takes the rest."""
 
 LOOK: Final = 1_000
-"""So many of the oldest holds are looked at, and so many of the last questions are known."""
+"""How many of the oldest holds are examined, and how many recent missed lookups are remembered."""
 HOLDERS_TOLD: Final = 20
 TENANTS_TOLD: Final = 100
-"""Of those that have a quota, the largest."""
+"""Maximum tenants with a quota that are reported. Those that use the most space come first."""
 TENANT: Final = "process.tenant_"
 
 
 class Figures:
-    """See the module."""
+    """Named counters and latency histograms."""
 
     def __init__(self) -> None:
         self.counts: dict[str, int] = {}
         self._times: dict[str, list[int]] = {}
-        """How many fell into each step, and their sum in us at the end."""
+        """For each histogram, its bucket counts followed by the sum in microseconds."""
         self.tracer: Tracer | None = None
 
     def count(self, name: str, by: int = 1) -> None:
@@ -91,7 +89,7 @@ class Figures:
         times[-1] += us
 
     def flat(self) -> dict[str, int]:
-        """All of it by name; steps into which nothing fell are left out."""
+        """Return all counters and histograms in one dictionary, omitting empty buckets."""
         flat = self.counts.copy()
         for name, times in self._times.copy().items():
             flat |= {f"{name}/{step}": count for step, count in enumerate(times[:-1]) if count}
@@ -100,22 +98,24 @@ class Figures:
 
 
 def named(own: Mapping[str, int], wire: Counters) -> dict[str, int]:
-    """What a process counts, as `status` has it."""
+    """Merge process and transport counters under the prefixed names that `status` shows."""
     return {f"process.{name}": value for name, value in own.items()} | {
         f"wire.{k}": v for k, v in wire.as_dict().items()
     }
 
 
 def may_see(name: str, whose: str) -> bool:
-    """Whether it may be told to a caller whose sessions' names begin with `whose`: no tenant hears
-    of another.
+    """Return whether a caller may see a counter. Other tenants' counters are hidden.
+
+    `session_prefix` is the caller's tenant followed by a slash, or "" if the caller may see all.
     """
     return not whose or not name.startswith(TENANT) or f"{name.split('.', 2)[2]}/" == whose
 
 
 def times_in(flat: Mapping[str, int]) -> dict[str, dict[str, int]]:
-    """The times of `Figures.flat`: by name, how many fell into each step, and the sum under
-    `us`.
+    """Return the histograms in the output of `Stats.flatten`, by name.
+
+    Each maps a bucket index to its count, and `us` to the sum in microseconds.
     """
     found: dict[str, dict[str, int]] = {}
     for key, value in flat.items():
@@ -130,7 +130,7 @@ def how_many(times: Mapping[str, int]) -> int:
 
 
 def quantile_us(times: Mapping[str, int], share: float) -> int:
-    """The time that `share` of them did not exceed, to within their step; 0 for none."""
+    """Estimate a histogram's quantile by interpolation. Return 0 if it has no samples."""
     steps = sorted((int(step), count) for step, count in times.items() if step != "us")
     wanted = share * how_many(times)
     for step, count in steps:
@@ -145,32 +145,30 @@ def quantile_us(times: Mapping[str, int], share: float) -> int:
     return 0
 
 
-# ---- a directory
-
-
 class DirectoryFigures(Figures):
-    """Holds and moves, as the records tell of them. After a restart their ages begin anew."""
+    """Directory statistics, with holds and moves derived from the persisted records.
+
+    The ages of holds and moves are reset by a restart.
+    """
 
     def __init__(self) -> None:
         super().__init__()
         self._missed: OrderedDict[tuple[Peer, str], None] = OrderedDict()
-        """The last questions for groups that were not there: one that is asked again, since its
-        answer was late, counts once.
-        """
+        """Recent lookups that missed, so that a retried lookup is not counted again."""
         self.begin((), 0)
 
     def begin(self, holds: Iterable[Hold], now_us: int) -> None:
-        """A term begins with these."""
+        """Reset the tracked moves and holds for a new term, which starts with `holds`."""
         self._moves: dict[GroupId, tuple[CopyId, int]] = {}
-        """The target of each live move, and since when."""
+        """The target and start time of each move in progress."""
         self._holds: dict[HoldKind, dict[HoldId, tuple[int, int]]] = {kind: {} for kind in HoldKind}
-        """Since when each is held, the oldest first, and how many copies or groups it keeps."""
+        """Each hold's start time and number of protected copies or groups, oldest first."""
         self._held = dict.fromkeys(HoldKind, 0)
         for hold in holds:
             self._note_hold(hold.id, hold, now_us)
 
     def said(self, kind: str, taken: Iterable[tuple[Peer, Any, int]], now_us: int) -> None:
-        """The answers to these have left."""
+        """Record the latency and trace span of each request whose response was just sent."""
         for _, message, come_us in taken:
             self.took(kind, now_us - come_us)
             if self.tracer is not None and trace_of(message):
@@ -178,7 +176,7 @@ class DirectoryFigures(Figures):
                 self.tracer.tell(f"directory {what}", trace_of(message), now_us - come_us)
 
     def hear(self, event: Any, ready: Ready, now_us: int) -> None:
-        """What a step has changed, and whether it has found what was asked for."""
+        """Record the hits and misses of one step, and its changes to holds and moves."""
         if type(event) is Locate and ready.reply:
             found = ready.reply[0].message.answer
             missing = len(event.groups) - len(found.routes) if type(found) is Located else 0
@@ -232,9 +230,9 @@ class DirectoryFigures(Figures):
             self.count("moved_bytes", record.group.spec.size_bytes)
 
     def all(self, state: DirectoryState, config: DirectoryConfig, now_us: int) -> dict[str, int]:
-        """With how much there is of what."""
+        """Return the counters and histograms, plus gauges computed from the directory's state."""
         alive = sum(node.alive for node in state.nodes.values())
-        # Who was drained may be.
+        # A drained node is expected to be down, so it does not count as unreachable.
         away = sum(not node.alive and not node.draining for node in state.nodes.values())
         flat = self.flat() | {"alive": alive, "away": away, "unsettled": len(state.unsettled)}
         flat |= {"groups": len(state.groups), "sessions": len(state.sessions)}
@@ -257,7 +255,7 @@ class DirectoryFigures(Figures):
         }
 
     def holders(self, state: DirectoryState, now_us: int, whose: str = "") -> tuple[Holder, ...]:
-        """Who has the oldest holds, of those whose names begin with `whose`."""
+        """Return the owners of the oldest holds, filtered by `session_prefix`."""
         found: dict[str, Holder] = {}
         oldest = [
             (since, key, count)
@@ -281,8 +279,6 @@ class DirectoryFigures(Figures):
         return tuple(found.values())[:HOLDERS_TOLD]
 
 
-# ---- a node
-
 READ: Final = [f"read.{tier.name}" for tier in Tier]
 HITS: Final = [f"hits.{tier.name}" for tier in Tier]
 STORAGE: Final = {
@@ -295,31 +291,31 @@ STORAGE: Final = {
         (ReleaseInstance, "release"),
     )
 }
-"""By tier. Each read needs some of them, and making a name takes longer than counting."""
+"""Metric names by operation and tier, precomputed because formatting costs more than counting."""
 
 
 class NodeFigures(Figures):
-    """Reads, as the node's answers tell of them, and byte work."""
+    """Node statistics: reads, derived from the node's responses, and storage I/O."""
 
     def __init__(self) -> None:
         super().__init__()
         self.turn_us = 0
-        """When the messages that are being taken had come."""
+        """Arrival time of the messages of the current loop iteration."""
         self._reads: dict[tuple[Peer, str], int] = {}
-        """Clients' reads that are being served, and since when."""
+        """Arrival times of the client reads in progress."""
         self._followed: dict[int, str] = {}
-        """Byte work that is traced, by its job."""
+        """The trace of each traced storage operation, by operation ID."""
         self._unasked: set[int] = set()
-        """Reads for which nobody waits, by their job: the node compares what it has."""
+        """IDs of the loads that scrub the node's copies, for which no client waits."""
         self._fetches: dict[CopyId, int] = {}
-        """Copies that are being made here, and since when; only if there is a tracer."""
+        """Start times of the copies that this node is making. Tracked only with a tracer."""
         self._beat_us = 0
 
     def hear(self, event: Any, ready: Ready, now_us: int) -> None:
-        """What the machine has taken, and what it says to it."""
+        """Record the statistics of one state machine step, from its event and outputs."""
         kind = type(event)
         if kind is Read:
-            if not event.patient:  # else a node fetches, and nobody has found anything
+            if not event.patient:  # a fetch by another node is not a cache hit
                 self._reads[event.client, event.token] = self.turn_us
                 self.took("queue.turn", now_us - self.turn_us)
         elif kind is HaveRead:
@@ -340,7 +336,7 @@ class NodeFigures(Figures):
             self._follow(self.tracer, event, ready, now_us)
 
     def _follow(self, tracer: Tracer, event: Any, ready: Ready, now_us: int) -> None:
-        """Which byte work belongs to which trace; and moves, from their order to their end."""
+        """Assign storage operations to traces, and trace moves from order to completion."""
         if (
             isinstance(event, Order)
             and isinstance(event.body, Fetch | Spill)
@@ -373,11 +369,11 @@ class NodeFigures(Figures):
                 self.took(READ[answer.tier], now_us - since_us)
                 if self.tracer is not None and trace_of(answer):
                     self.tracer.tell("node Read", trace_of(answer), now_us - since_us)
-                if 0 in answer.blocks:  # one of several requests for a group counts for it
+                if 0 in answer.blocks:  # count one hit per group, even if it is read in parts
                     self.count(HITS[answer.tier])
 
     def worked(self, work: Transfer, waited_us: int, took_us: int) -> None:
-        """Byte work has ended; `waited_us` 0: it began at once."""
+        """Record a finished storage operation. A `waited_us` of 0 means that it started at once."""
         if isinstance(work, ListStore):
             self.took("storage.list.REMOTE_SSD", took_us)
             return
@@ -395,7 +391,7 @@ class NodeFigures(Figures):
             )
 
     def all(self, state: NodeState) -> dict[str, int]:
-        """With how much there is of what."""
+        """Return the counters and histograms, plus gauges computed from the node's state."""
         flat = self.flat() | {
             "copies": len(state.copies),
             "guards": len(state.guards),

@@ -1,8 +1,8 @@
 """A token bucket with a queue for each tenant, and the directory's request limit on top of it.
 
-A request waits for less than a client's retry interval. It is then refused with a time to return,
-and keeps its place. So a throttling server never looks silent, and a request that its client has
-abandoned costs the tenant nothing.
+A request waits for less than a client's retry interval. It is then refused with a retry delay, but
+keeps its position in the queue. A throttling server therefore never looks unresponsive, and a
+request that its client has abandoned costs the tenant nothing.
 """
 
 from __future__ import annotations
@@ -20,7 +20,9 @@ from pinfold.core.ids import Peer
 from pinfold.core.limits import OTHERS, THROTTLED, WHOLE, TenantLimits, limits_of
 
 SECOND: Final = 1_000 * WHOLE
-"""Costs are in nanoseconds at the tenant's whole limit, so a bucket gains its share each
+"""The cost of using a tenant's whole limit for one second.
+
+Costs are in nanoseconds at the whole limit, so a bucket gains its share (a part of `WHOLE`) each
 millisecond.
 """
 BURST: Final = SECOND // 4
@@ -36,12 +38,16 @@ class _Bucket:
     at_ms: int
     credit: int = BURST
     queue: dict[tuple[Peer, Any], tuple[Any, int, int]] = field(factory=dict)
-    """Message (None once refused), arrival and cost, in order of first arrival."""
+    """Queued `(message, arrival time, cost)`, in order of first arrival.
+
+    The message is None after a refusal, while the entry reserves its position for the retry.
+    """
 
 
 class Throttle:
-    """See the module. `cost` prices a message under its tenant's limits, and `refuse` answers
-    it.
+    """Per-tenant token buckets, each with a queue of delayed requests.
+
+    `cost` prices a message under its tenant's limits, and `refuse` sends a refusal for it.
     """
 
     def __init__(
@@ -63,7 +69,10 @@ class Throttle:
     def admits(
         self, tenant: str, limits: TenantLimits, source: Peer, message: Any, now: int
     ) -> bool:
-        """False: the message waits for `released`, or was refused."""
+        """Return True if the message may be served now.
+
+        Otherwise it has been queued for `release_ready`, or refused.
+        """
         bucket = self.buckets.setdefault(tenant, _Bucket(limits, now))
         if bucket.limits != limits:
             bucket.limits, bucket.credit = limits, max(0, bucket.credit)
@@ -83,7 +92,7 @@ class Throttle:
         return False
 
     def released(self, now: int) -> Iterator[tuple[Peer, Any]]:
-        """The waiting messages that may be served now. Sets `due_ms`."""
+        """Yield the queued messages that may be served now, and update `next_wakeup_ms`."""
         if sweeps := now >= self._sweep_ms:
             self._sweep_ms = now + SWEEP_MS
         self.due_ms = None
@@ -105,6 +114,7 @@ class Throttle:
                 del self.buckets[tenant]
 
     def _refill(self, tenant: str, bucket: _Bucket, now: int) -> int:
+        """Add the credit earned since the last refill, and return the tenant's share."""
         share = max(1, self.shares.get(tenant, self.shares.get(OTHERS, WHOLE)))
         bucket.credit, bucket.at_ms = min(BURST, bucket.credit + (now - bucket.at_ms) * share), now
         return share
@@ -115,6 +125,7 @@ class Throttle:
         self.spent[tenant] += cost
 
     def _sweep(self, tenant: str, bucket: _Bucket, share: int, now: int) -> None:
+        """Refuse the requests that have waited too long, and remove expired queue positions."""
         ahead = max(0, -bucket.credit)
         for key, (message, since, cost) in list(bucket.queue.items()):
             if message is not None and now - since >= self._hold_ms:
@@ -137,8 +148,10 @@ def _items(message: Any) -> tuple[Any, ...]:
 
 
 def tenant_named(state: DirectoryState, message: Any) -> str:
-    """For a caller without a tenant's key: the first tenant with a request limit whose group it
-    stores, holds or looks up.
+    """Infer the tenant of a request from a caller that has no tenant key.
+
+    Return the first tenant with a request limit whose group the request stores, holds or looks up,
+    or "" if there is none.
     """
     for item in _items(message):
         ids = (
@@ -159,7 +172,10 @@ def tenant_named(state: DirectoryState, message: Any) -> str:
 
 
 def request_cost(state: DirectoryState, limits: TenantLimits, message: Any) -> int:
-    """Each item of a batch counts. A repeated or early command is not applied, so it is free."""
+    """Return a request's cost, which counts each item of a batch.
+
+    A duplicate or early command is not applied, so it is free.
+    """
     if type(message) is c.Command:
         deferred = state.deferred.get(message.session)
         last = (

@@ -1,12 +1,11 @@
-"""How one request is followed through the processes: what the loops say to a tracer, if there is
-one.
+"""Distributed tracing: the tracer interface, and trace propagation between processes.
 
-The client's loop puts the trace of a call, as `traceparent` writes it, behind the token of the
-call's questions, and into its commands. Directory and node tell under it what they have done, and
-the client's machine gets its token back without it. So the machines know nothing of traces. A move
-has no caller: its trace is made from the id of its copy, by each process for itself.
+The client loop appends a call's trace, in `traceparent` format, to the tokens of its queries, and
+sets it in its commands. The directory and nodes record their spans under that trace. The client
+loop strips it from response tokens, so the state machines are unaware of tracing. A move has no
+caller, so each process derives its trace from the ID of the target copy.
 
-`pinfold/metrics/traces.py` is the tracer for OpenTelemetry.
+`pinfold/metrics/traces.py` implements the tracer for OpenTelemetry.
 """
 
 from __future__ import annotations
@@ -20,11 +19,14 @@ from pinfold.core.ids import CopyId
 
 BAR: Final = "|"
 FOLLOWED: Final = (commands.Locate, requests.Read, requests.Write, requests.EndWrite)
-"""An `Await` keeps its token as it is: the directory may have promised an answer under it."""
+"""Requests whose token carries the trace.
+
+`Await` is excluded, because the directory may have promised a response under the plain token.
+"""
 
 
 class Span(Protocol):
-    """A call that goes on."""
+    """The span of a client call in progress."""
 
     trace: str
 
@@ -32,7 +34,11 @@ class Span(Protocol):
 
 
 class Tracer(Protocol):
-    """`begin`: a call of ours, None if nobody traces it. `tell`: something that has just ended."""
+    """The interface through which the loops record spans.
+
+    `start_span` opens the span of a client call, or returns None if the caller is not traced.
+    `record_span` records an operation that has just finished.
+    """
 
     def begin(self, name: str) -> Span | None: ...
 
@@ -40,7 +46,7 @@ class Tracer(Protocol):
 
 
 def with_trace(message: Any, trace: str) -> Any:
-    """A question or command of a call that is traced."""
+    """Return a query or command with the trace attached."""
     if isinstance(message, commands.Command):
         return evolve(message, trace=trace)
     return (
@@ -51,13 +57,13 @@ def with_trace(message: Any, trace: str) -> Any:
 
 
 def without_trace(message: Any) -> Any:
-    """An answer, as the machine expects it."""
+    """Return a response with the trace removed from its token, as the state machine expects."""
     token, bar, _ = getattr(message, "token", "").partition(BAR)
     return evolve(message, token=token) if bar else message
 
 
 def trace_of(message: Any) -> str:
-    """ "" for what nobody traces."""
+    """Return a message's trace, or "" if it is not traced."""
     return (
         message.trace
         if isinstance(message, commands.Command)

@@ -1,7 +1,7 @@
-"""Long batches of calls enter the client state machine a window at a time, in order.
+"""Feeds long batches of calls to the client state machine in order, one window at a time.
 
-Started all at once, they would time out behind each other and reserve space long before their bytes
-could follow.
+If the calls all started at once, they would time out while queued behind each other, and would
+reserve space long before their bytes could be sent.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ WINDOW_BYTES: Final = 256 << 20
 
 
 def _weight(op: Op) -> int:
+    """Return the bytes that a call takes from the window, at least 1/`WINDOW_CALLS` of it."""
     return max(WINDOW_BYTES // WINDOW_CALLS, op.spec.size_bytes if isinstance(op, PutGroup) else 0)
 
 
@@ -28,9 +29,9 @@ def is_long(ops: Sequence[Op]) -> bool:
 
 @define(eq=False)
 class LongBatch:
-    """Its calls share one deadline.
+    """A batch of calls that exceeds one window. The calls share one deadline.
 
-    `running` is the weight of those that have started and not ended.
+    `running_weight` is the total weight of the calls in flight.
     """
 
     waiting: OrderedDict[CallId, Op]
@@ -39,12 +40,15 @@ class LongBatch:
 
     @property
     def is_due(self) -> bool:
-        """Refilling half a window at once lets the calls share their messages and commits."""
+        """Whether half of the window is free.
+
+        Refilling half a window at once lets the calls share messages and commits.
+        """
         return self.running <= WINDOW_BYTES // 2
 
 
 class Windows:
-    """The long batches of one connection."""
+    """The long batches of one connection, each with its window of calls in flight."""
 
     def __init__(self) -> None:
         self.batches: list[LongBatch] = []
@@ -55,7 +59,7 @@ class Windows:
         return any(batch.is_due for batch in self.batches)
 
     def take(self, now: int) -> tuple[list[Call], list[CallId]]:
-        """The calls to start now, and those whose deadline has passed before they could start."""
+        """Return the calls to start now, and the calls that expired before they could start."""
         started: list[Call] = []
         expired: list[CallId] = []
         for batch in [batch for batch in self.batches if batch.is_due]:
@@ -77,5 +81,5 @@ class Windows:
             batch.running -= weight
 
     def cancel(self, call: CallId) -> bool:
-        """Whether the call was still waiting."""
+        """Remove a call that has not started yet, and return whether there was one."""
         return any(batch.waiting.pop(call, None) is not None for batch in self.batches)
