@@ -26,16 +26,15 @@ from pinfold.core import plain
 from pinfold.core.ids import Layout
 from pinfold.core.plain import INT_MAX, Convert, Plain, PlainError, fields_of
 
-# msgspec's own errors and bad UTF-8 are ValueErrors, and so would be those of a validator on a
-# field.
+# msgspec's own errors and invalid UTF-8 raise ValueError, as a field validator would.
 _REFUSED: Final = (ValueError, RecursionError, OverflowError, PlainError)
 _UNFIT: Final = (ValueError, TypeError, OverflowError, AttributeError, LookupError)
 
 _FEW: Final = frozenset({Layout})
-"""Classes of few different values: what is read again is the same object."""
+"""Classes with few distinct values. Equal decoded values share one object."""
 
 _AGAIN: Final = frozenset({"tenant", "model", "model_revision", "node", "checksum"})
-"""Likewise, fields with words that many records have in common."""
+"""String fields whose values recur in many records, and are therefore interned."""
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode: Final = msgspec.msgpack.Decoder().decode
@@ -49,8 +48,9 @@ class Dialect(Enum):
     TOLERANT = "tolerant"
     """Unknown trailing fields, sent by a newer peer, are ignored."""
     PROTOCOL_8 = "protocol 8"
-    """Added fields are not encoded, and a value with a `for_protocol_8` method is replaced by what
-    that returns.
+    """The format of protocol 8, which omits the fields added later.
+
+    A value with a `for_protocol_8` method is replaced by that method's result.
     """
 
 
@@ -65,9 +65,9 @@ class Packer:
         self._decode: Callable[[Any], Any] = msgspec.msgpack.Decoder(form.read).decode
 
     def encode(self, value: Any) -> bytes:
-        """Raises `PlainError` for what would come back as something else, as a list would.
+        """Serialize a value, without validating its numbers and strings.
 
-        Does not look at numbers and text.
+        Raise `PlainError` for a value that would be decoded as another type, such as a list.
         """
         try:
             return _encode(self._pack(value))
@@ -77,7 +77,7 @@ class Packer:
             raise PlainError(f"{type(error).__name__}: {error}") from error
 
     def encode_checked(self, value: Any) -> bytes:
-        """As `encode`, and `decode` will take it. Raises `PlainError`."""
+        """Serialize a value and check that `decode` accepts the result, or raise `PlainError`."""
         data = self.encode(value)
         try:
             self._decode(data)
@@ -86,14 +86,17 @@ class Packer:
         return data
 
     def decode(self, data: bytes | bytearray | memoryview) -> Any:
-        """Raises `PlainError`, which names the field if there is one."""
+        """Deserialize a value, or raise a `PlainError` that names the invalid field if possible."""
         try:
             return self._make(self._decode(data))
         except _REFUSED as error:
             raise self._refusal(data, error) from None
 
     def _refusal(self, data: bytes | bytearray | memoryview, error: Exception) -> PlainError:
-        """In the words of the plain form: msgspec knows places in lists, and not our fields."""
+        """Return the error that `core/plain.py` reports for invalid data.
+
+        That error names the field, whereas msgspec reports only list positions.
+        """
         try:
             plain.unpacker(self._kind)(_decode(data))
         except PlainError as refusal:
@@ -104,38 +107,35 @@ class Packer:
 
 
 def unpacked(data: bytes | memoryview) -> Plain:
-    """Whatever `data` says, with lists for tuples. Raises `PlainError`."""
+    """Decode MessagePack without a schema, with lists for tuples. Raise `PlainError` if invalid."""
     try:
         return _decode(data)
     except _REFUSED as error:
         raise PlainError(str(error)) from None
 
 
-# ---- functions that are written
-
-
 class _Function:
-    """The text of a function of one `value`, while it is being written."""
+    """Builds the source code of a generated function with one parameter, `value`."""
 
     def __init__(self) -> None:
         self.lines: list[str] = []
         self._known: dict[str, Any] = {}
 
     def know(self, thing: Any) -> str:
-        """A name for `thing`, for use in the text."""
+        """Bind an object in the generated function's globals, and return its name."""
         name = f"known_{len(self._known)}"
         self._known[name] = thing
         return name
 
     def keep(self, value: str) -> str:
-        """A name for `value`, which may then be used more than once."""
+        """Assign an expression to a local so that it can be reused, and return the local's name."""
         if value.isidentifier():
             return value
         self.lines.append(f"part_{len(self.lines)} = {value}")
         return f"part_{len(self.lines) - 1}"
 
     def expect(self, value: str, kind: type) -> str:
-        """As `keep`, for a value that must be a `kind`."""
+        """Emit a check that an expression has the type `kind`, and return a name for its value."""
         value = self.keep(value)
         known = self.know(kind)
         self.lines.append(
@@ -144,20 +144,20 @@ class _Function:
         return value
 
     def take(self, value: str, count: int) -> list[str]:
-        """Names for the parts of `value`, of which there must be so many."""
+        """Emit code that unpacks a value into exactly `count` locals, and return their names."""
         names = [f"part_{len(self.lines)}_{at}" for at in range(count)]
         self.lines.append(f"({_listed(names)}) = {value}")
         return names
 
     def compiled(self, result: str) -> Convert:
         text = "\n    ".join(["def written(value):", *self.lines, f"return {result}"])
-        exec(text, self._known)  # noqa: S102 - its words are ours, see the module
+        exec(text, self._known)  # noqa: S102  # generated only from class definitions
         written: Convert = self._known["written"]
         return written
 
 
 Write = Callable[[_Function, str], str]
-"""Writes what converts a value, given as an expression; the result is an expression, too."""
+"""A code generator that takes an expression and returns the expression that converts it."""
 
 
 def _listed(values: Iterable[str]) -> str:
@@ -177,15 +177,12 @@ def _compiled(write: Write) -> Convert:
     return function.compiled(write(function, "value"))
 
 
-# ---- the form of a type
-
-
 @attrs.define(frozen=True)
 class _Form:
-    """`read`: the type that msgspec is to read.
+    """How one type is serialized.
 
-    `pack` writes what makes of a value the one that msgspec encodes, and `make` what makes a value
-    of the one that it has read.
+    `raw_type` is the type that msgspec decodes. `pack` emits the code that converts a value for
+    msgspec to encode, and `build` emits the code that builds a value from the decoded `raw_type`.
     """
 
     read: Any
@@ -194,7 +191,7 @@ class _Form:
 
 
 def _expect(value: Any, kind: type) -> Any:
-    # Named or not, they are equal.
+    # Named and plain tuples compare equal, so either is accepted.
     if type(value) is not kind and not (isinstance(value, tuple) and issubclass(kind, tuple)):
         raise PlainError(f"expected a {kind.__name__}, got a {type(value).__name__}")
     return value
@@ -206,9 +203,9 @@ def _real(value: Any) -> Any:
 
 _ATOMS: Final = {
     int: _Form(Annotated[int, msgspec.Meta(ge=-INT_MAX, le=INT_MAX)]),
-    # For a float alone, msgspec would make one of an integer.
+    # With `float` alone, msgspec would silently convert an integer.
     float: _Form(int | float, _called(_real), _called(_real)),
-    # Or other buffers would pass for them.
+    # Without the type check, msgspec would encode other buffers as bytes.
     bytes: _Form(bytes, lambda function, value: function.expect(value, bytes)),
     tuple: _Form(Any, _called(plain.packer(tuple)), _called(plain.unpacker(tuple))),
 }
@@ -263,6 +260,8 @@ def _tuple_of(*kinds: Any) -> Any:
 
 
 def _form_of_many(one: _Form) -> _Form:
+    """Return the schema of a variable-length tuple."""
+
     def each(write: Write) -> Write:
         convert = _compiled(write)
         return lambda function, value: (
@@ -279,12 +278,13 @@ def _form_of_many(one: _Form) -> _Form:
 
 
 def _form_of_parts(parts: Sequence[_Form], kind: type = tuple) -> _Form:
-    """Of a tuple with a fixed number of parts."""
+    """Return the schema of a tuple with a fixed number of items."""
 
     def each(writes: Sequence[Write]) -> Write:
         def write(function: _Function, value: str) -> str:
             names = function.take(value, len(writes))
-            return f"({_listed([write(function, name) for write, name in zip(writes, names, strict=True)])})"
+            items = [write(function, name) for write, name in zip(writes, names, strict=True)]
+            return f"({_listed(items)})"
 
         return write
 
@@ -295,10 +295,11 @@ def _form_of_parts(parts: Sequence[_Form], kind: type = tuple) -> _Form:
 
 
 def _form_of_class(kind: type, fields: Sequence[tuple[str, _Form]], dialect: Dialect) -> _Form:
-    """Of an attrs class.
+    """Return the schema of an attrs class.
 
-    If its constructor checks nothing, the fields are set here: that is quicker. A tuple that is the
-    default of its field is there already, and needs no memory again.
+    If the class has no validation, the generated code sets its fields directly, which is faster
+    than the constructor. A decoded tuple that equals its field's default is replaced by that
+    default, to save memory.
     """
     usual = {
         field.name: field.default
@@ -328,11 +329,12 @@ def _form_of_class(kind: type, fields: Sequence[tuple[str, _Form]], dialect: Dia
             if name in usual:
                 known = function.know(usual[name])
                 values[at] = f"{known} if {parts[at]} == {known} else {values[at]}"
-        if plain.payload_fields(kind):  # it may stand anywhere
+        if plain.payload_fields(kind):  # the payload field may be at any position
             named = [f"{name}={value}" for value, (name, _) in zip(values, fields, strict=True)]
             return f"{function.know(kind)}({_listed(named)})"
         if kind in _FEW or "__setattr__" in vars(kind):
-            return f"{function.know(lru_cache(1_024)(kind) if kind in _FEW else kind)}({_listed(values)})"
+            constructor = lru_cache(1_024)(kind) if kind in _FEW else kind
+            return f"{function.know(constructor)}({_listed(values)})"
         made = function.keep(f"{function.know(object.__new__)}({function.know(kind)})")
         function.lines += [
             f"{made}.{name} = {value}" for value, (name, _) in zip(values, fields, strict=True)
@@ -352,9 +354,7 @@ def _form_of_class(kind: type, fields: Sequence[tuple[str, _Form]], dialect: Dia
 
 
 def _form_of_union(members: Sequence[Any], dialect: Dialect) -> _Form:
-    """Of a class or None, or of one of several classes, each of which the plain form has behind its
-    name.
-    """
+    """Return the schema of an optional type, or of a union of classes tagged by class name."""
     kinds = [kind for kind in members if kind is not NoneType]
     if len(kinds) == 1:
         one = _form(kinds[0], dialect)
@@ -388,9 +388,9 @@ def _value_of(make: Write) -> Write:
 
 
 class _ByType(dict[type, Convert]):
-    """What converts a value of each type.
+    """A cache of the converter for each type in a union.
 
-    It is written when it is first needed: a process hears few of all messages.
+    Each converter is compiled on first use, because a process handles only a few message types.
     """
 
     def __init__(self, writes: dict[type, Write]) -> None:
