@@ -1,8 +1,9 @@
-"""Grafana's dashboard, made from the names: `python -m pinfold.metrics.dashboard >
-deploy/dashboard.json`.
+"""Generates the Grafana dashboard from the metric definitions.
 
-A panel for each metric, under the subject that it belongs to, and above them what one looks at
-first. So no name is missing, and none is dead.
+    python -m pinfold.metrics.dashboard > deploy/dashboard.json
+
+The dashboard has an overview, followed by one panel per metric in that metric's section. No metric
+can therefore be missing, and no panel can refer to a removed one.
 """
 
 from __future__ import annotations
@@ -16,10 +17,10 @@ from pinfold.metrics.definitions import NODE, SUBJECTS, Metric
 WIDTH: Final = 24
 HEIGHT: Final = 7
 ACROSS: Final = 3
-"""Panels beside each other."""
+"""Number of panels side by side."""
 
 Targets = dict[str, str]
-"""The legend of each expression."""
+"""The PromQL expressions of a panel, by legend."""
 
 
 def _sum(series: str, *labels: str, of: str = "rate") -> str:
@@ -37,7 +38,7 @@ PREFIX_HIT_RATE: Final = (
 )
 MISSES: Final = _sum("pinfold_misses_total")
 WAITS: Final = {"route": "answer", "queue": "queue", "storage": "storage", "network": "heartbeat"}
-"""By the words of `pinfold status`."""
+"""The histogram behind each latency stage, by the stage's name in `pinfold status`."""
 
 FIRST: Final[dict[str, tuple[str, Targets]]] = {
     "Firing alerts": (
@@ -68,13 +69,13 @@ FIRST: Final[dict[str, tuple[str, Targets]]] = {
 }
 
 EVENTS: Final = SUBJECTS["Health"]
-"""They are rare, so one wants to know how many there were."""
+"""Metrics of rare events, whose panels show counts instead of rates."""
 
 
 def _of(metric: Metric) -> tuple[str, Targets]:
-    """The unit and the expressions of one metric's panel.
+    """Return the unit and the PromQL expressions of one metric's panel.
 
-    Of nodes there may be many: a variable chooses among them.
+    Node metrics are filtered by a dashboard variable, because there may be many nodes.
     """
     name, labels = metric.name, ("process", *metric.labels)
     chosen = '{process=~"$process"}' if NODE in metric.of else ""
@@ -125,7 +126,7 @@ def _panel(
 
 
 def dashboard() -> str:
-    """The file's text."""
+    """Return the dashboard as JSON text."""
     subjects = {"Overview": [(title, "", *shown) for title, shown in FIRST.items()]}
     subjects |= {
         title: [(each.name, each.help, *_of(each)) for each in metrics]

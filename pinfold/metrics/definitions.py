@@ -2,7 +2,7 @@
 
 Metric names are a public interface: `tests/metrics/test_metrics.py` pins them, and CHANGELOG.md
 announces changes. They follow Prometheus conventions: base units, and `_total` for counters.
-`pinfold/loops/stats.py` collects the values and `page.py` serves them.
+`pinfold/loops/stats.py` collects the values and `endpoint.py` serves them.
 """
 
 from __future__ import annotations
@@ -19,13 +19,18 @@ from pinfold.transport.keys import DIRECTORY as DIRECTORY
 BOTH: Final = (DIRECTORY, NODE)
 
 Flat = Mapping[str, int]
-"""All that a process counts, by name (`DirectoryLoop.flat`, `NodeLoop.flat`)."""
+"""All counters and gauges of a process, by name, as a loop's `collect_counters` returns them."""
 
 
 @define(frozen=True)
 class Metric:
-    """`source`: a key of `Flat`; or, with labels, how keys begin that end in the labels' values; or
-    keys, each with the value of the one label.
+    """The definition of one Prometheus metric, and of the process counters behind it.
+
+    `source` has one of three forms:
+
+    - Without labels, a key of `ProcessCounters`.
+    - With labels, the prefix of keys that end in the label values.
+    - A mapping from each key to the value of the metric's only label.
     """
 
     name: str
@@ -35,10 +40,10 @@ class Metric:
     labels: tuple[str, ...]
     help: str
     per: int = 1
-    """So many of the source's units are one of the metric's."""
+    """Source units per metric unit, such as 1,000 from milliseconds to seconds."""
 
     def series(self, keys: Iterable[str]) -> list[tuple[tuple[str, ...], str]]:
-        """The labels' values of each series, and the key with its number."""
+        """Return the label values of each series, with the counter key that holds its value."""
         if not isinstance(self.source, str):
             return [((value,), key) for key, value in self.source.items()]
         if not self.labels:
@@ -120,7 +125,7 @@ SUBJECTS: Final[dict[str, tuple[Metric, ...]]] = {
             "standby_lag_seconds",
             _D,
             "etcd.lag_ms.",
-            "Age of each standby's replica, as the leader last heard.",
+            "Age of each standby's replica, as last reported to the leader.",
             "directory",
             per=1_000,
         ),

@@ -1,10 +1,10 @@
-"""`/metrics`, `/livez` and `/readyz`, served by a thread of their own. The only module that knows
-prometheus-client.
+"""An HTTP server for `/metrics`, `/livez` and `/readyz`, which runs in its own thread.
 
-    with Page("0.0.0.0:9400", lambda: {"directory": host.ask(loop.flat)}) as page:     # page.url
+    with MetricsEndpoint("0.0.0.0:9400", sample) as endpoint:
+        print(endpoint.url)
 
-The numbers are asked for when somebody wants them, in the loop's own turn. So an answer to `/livez`
-means that the loop turns.
+This is the only module that imports prometheus-client. Counters are collected on demand, inside the
+event loop, so a successful `/livez` proves that the loop is running.
 """
 
 from __future__ import annotations
@@ -36,7 +36,10 @@ AT_ONCE: Final = 16
 ENDS: Final = (*(f"{us / 1_000_000:g}" for us in STEPS_US), "+Inf")
 
 Look = Callable[[], Mapping[str, Flat | None]]
-"""What each process counts, by its name: `directory`, or `node/NAME`. None: it has not answered."""
+"""A function that returns each process's counters, keyed by `directory` or `node/NAME`.
+
+The value is None for a process that did not respond.
+"""
 
 
 class CannotListen(WorldError):
@@ -44,7 +47,7 @@ class CannotListen(WorldError):
 
 
 class Page(Collector):
-    """See the module."""
+    """Serves Prometheus metrics and health probes over HTTP, while its `with` block runs."""
 
     def __init__(self, address: str, look: Look) -> None:
         host, _, port = address.rpartition(":")
@@ -88,12 +91,12 @@ class Page(Collector):
                 yield _family(metric, there)
 
     def _answer(self, path: str, accept: str) -> tuple[int, str, bytes]:
-        """Status, type and text."""
+        """Return the HTTP status, content type and body for a request."""
         if path == "/metrics":
             encode, kind = choose_encoder(accept)
             return 200, kind, encode(self._registry)
         if path not in ("/livez", "/readyz"):
-            return 404, "text/plain", b"there are /metrics, /livez and /readyz\n"
+            return 404, "text/plain", b"not found: use /metrics, /livez or /readyz\n"
         seen = self._look()
         bad = [f"{process} is not responding" for process, flat in seen.items() if flat is None]
         if path == "/readyz":
@@ -106,7 +109,7 @@ class Page(Collector):
 
 
 class _Server(ThreadingHTTPServer):
-    """Serves `AT_ONCE` callers; others are hung up on."""
+    """An HTTP server that handles up to `CONNECTIONS_MAX` connections and closes further ones."""
 
     daemon_threads = True
 
@@ -119,7 +122,7 @@ class _Server(ThreadingHTTPServer):
         super().__init__(address, _Handler)
 
     def server_bind(self) -> None:
-        """Without asking for the name of our own address, which may take long."""
+        """Bind without the reverse DNS lookup of the server's own address, which can be slow."""
         TCPServer.server_bind(self)
         self.server_name, self.server_port = (
             str(self.server_address[0]),
@@ -136,13 +139,14 @@ class _Server(ThreadingHTTPServer):
             self._room.release()
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        if not isinstance(sys.exception(), OSError):  # else the caller has gone
+        # An OSError means that the client disconnected.
+        if not isinstance(sys.exception(), OSError):
             super().handle_error(request, client_address)
 
 
 class _Handler(BaseHTTPRequestHandler):
     timeout = 10
-    """A caller that says nothing is left."""
+    """Seconds after which an idle connection is closed."""
 
     def do_GET(self) -> None:
         assert isinstance(self.server, _Server)
@@ -160,7 +164,7 @@ class _Handler(BaseHTTPRequestHandler):
 
 
 def _family(metric: Metric, seen: Mapping[str, Flat]) -> Family:
-    """One metric of all processes."""
+    """Build the Prometheus family of one metric, with the series of all processes."""
     labels = ["process", *metric.labels]
     if metric.kind == "histogram":
         histogram = HistogramMetricFamily(metric.name, metric.help, labels=labels)

@@ -1,17 +1,17 @@
-"""One request, followed: how long each step of a group's way takes, and which one makes callers
-wait.
+"""Latency breakdown by request stage, and the stage that dominates callers' waiting time.
 
-    found = steps({"directory": flat, "node/n1": flat})          # as `LocalCluster.figures`, or `since(now, before)`
-    slowest(found)                                               # Step("storage SSD", "node/n1", count=..., p50_us=..., ...)
+    # Counters by process: cumulative, or the result of `subtract_samples`.
+    stages = compute_stage_latencies({"directory": counters, "node/n1": counters})
+    find_slowest_stage(stages)  # StageLatency("storage SSD", "node/n1", count=..., ...)
 
-| step | what is measured |
+| stage | measured time |
 |---|---|
-| route | at the directory: from a question's arrival to its answer |
-| commit | the part of it that goes to the metadata store |
-| network | from a node to the directory and back, less the directory's own time |
-| queue | at a node: until somebody begins with a read |
-| storage, device | byte work on a tier; `device` where that is a GPU's memory |
-| copy | moves, from the decision to the new owner. Nobody waits for them |
+| route | at the directory, from a request's arrival to its response |
+| commit | the part of `route` spent in the metadata store |
+| network | a node's round trip to the directory, minus the directory's own time |
+| queue | at a node, until a read starts |
+| storage, device | storage I/O on a tier; `device` if the tier is GPU memory |
+| copy | a move, from the decision to the change of owner. No caller waits for it |
 """
 
 from __future__ import annotations
@@ -27,13 +27,15 @@ from pinfold.metrics.definitions import DIRECTORY, Flat
 
 SHARES: Final = {"p50_us": 0.5, "p90_us": 0.9, "p99_us": 0.99, "p999_us": 0.999}
 WAYS: Final = ("load", "store", "verify")
-"""The byte work that readers and writers wait for."""
+"""The storage operations for which readers and writers wait."""
 UNSEEN: Final = ("copy", "commit")
-"""Nobody waits for the first, and the second is a part of `route`."""
+"""Stages that never count as slowest: no caller waits for `copy`, and `route` includes `commit`."""
 
 
 @define(frozen=True)
 class Step:
+    """The latency percentiles of one request stage, named by `step`, in one process."""
+
     step: str
     process: str
     count: int
@@ -44,9 +46,9 @@ class Step:
 
 
 def since(now: Mapping[str, Flat], before: Mapping[str, Flat]) -> dict[str, Flat]:
-    """What has been counted between two looks.
+    """Return the increase of each counter between two samples.
 
-    A process that has started anew counts from its start.
+    A counter that has decreased belongs to a restarted process, and counts from zero.
     """
     counted: dict[str, Flat] = {}
     for process, flat in now.items():
@@ -59,10 +61,10 @@ def since(now: Mapping[str, Flat], before: Mapping[str, Flat]) -> dict[str, Flat
 
 
 def hit_rate(seen: Mapping[str, Flat]) -> float | None:
-    """The share of the groups asked for that were there; None: nobody has asked.
+    """Return the fraction of requested groups that were found, or None without requests.
 
-    By the directory, which hears of hits from the nodes: what these have counted themselves ends
-    with them, and its misses don't.
+    This uses the hits that nodes report to the directory. A node's own counters are lost when it
+    exits while the directory's misses remain, which would skew the rate.
     """
     told = seen.get(DIRECTORY, {})
     hits = told.get("process.hits", 0)
@@ -71,8 +73,9 @@ def hit_rate(seen: Mapping[str, Flat]) -> float | None:
 
 
 def prefix_hit_rate(seen: Mapping[str, Flat]) -> float | None:
-    """The share of the chunks in chain lookups that were in a usable prefix; None without such
-    lookups.
+    """Return the fraction of chunks in chain lookups that were in a usable prefix.
+
+    Return None if there were no chain lookups.
     """
     counters = seen.get(DIRECTORY, {})
     chunks = counters.get("prefix_chunks", 0)
@@ -80,7 +83,7 @@ def prefix_hit_rate(seen: Mapping[str, Flat]) -> float | None:
 
 
 def steps(seen: Mapping[str, Flat]) -> list[Step]:
-    """Those that have been gone, by process."""
+    """Return the latency of each stage that has samples, for each process."""
     found = []
     at_home = {name: times_in(flat) for name, flat in seen.items()}.get(DIRECTORY, {})
     for process, flat in seen.items():
@@ -99,6 +102,7 @@ def steps(seen: Mapping[str, Flat]) -> list[Step]:
 
 
 def _step(name: str) -> str:
+    """Return the stage that a histogram belongs to, or "" if it belongs to none."""
     part, _, rest = name.partition(".")
     if part == "storage":
         work, _, tier = rest.partition(".")
@@ -119,8 +123,9 @@ def _read(step: str, process: str, times: Mapping[str, int]) -> Step:
 
 
 def _less(step: Step, others: Iterable[Step]) -> Step:
-    """What is left of a time that others are in: at least so much, since their slow ones need not
-    have met.
+    """Subtract the percentiles of nested stages from those of an enclosing stage.
+
+    The result is a lower bound, because the nested stages' slow samples need not coincide.
     """
     left = [getattr(step, name) - sum(getattr(other, name) for other in others) for name in SHARES]
     return Step(
@@ -129,7 +134,7 @@ def _less(step: Step, others: Iterable[Step]) -> Step:
 
 
 def slowest(found: Iterable[Step]) -> Step | None:
-    """What callers wait for, by the slowest hundredth."""
+    """Return the stage with the highest p99 among those that callers wait for, or None."""
     return max(
         (each for each in found if each.step not in UNSEEN),
         key=lambda each: each.p99_us,

@@ -1,8 +1,7 @@
-"""A cluster at a glance, now: what `pinfold top` shows, and writes as JSON.
+"""The cluster summary that `pinfold top` displays or writes as JSON.
 
-sight = Sights()
-sight.look(report, figures, now_s)       # of the last `WINDOW_S` seconds, as far as it has looked
-                                         that long
+window = SummaryWindow()
+window.summarize(report, samples, now_s)  # covers up to the last `WINDOW_S` seconds
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ Pace = dict[str, float]
 
 @define(frozen=True)
 class Sight:
-    """Rates are per second."""
+    """A cluster's current state and recent activity. Rates are per second."""
 
     hit_rate: float | None
     reads: float
@@ -37,14 +36,14 @@ class Sight:
     steps: tuple[Step, ...]
     slowest: Step | None
     refusals: Pace
-    """By reason, the most frequent first."""
+    """Refusals per second by reason, most frequent first."""
     trouble: str
     prefix_hit_rate: float | None = None
     hottest: tuple[HotChain, ...] = ()
 
 
 class Sights:
-    """See the module."""
+    """A sliding window of counter samples, from which cluster summaries are computed."""
 
     def __init__(self) -> None:
         self._looks: deque[tuple[float, Mapping[str, Flat]]] = deque()

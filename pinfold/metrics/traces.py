@@ -1,7 +1,7 @@
-"""Traces by OpenTelemetry. The only module that knows it.
+"""The OpenTelemetry tracer. This is the only module that imports OpenTelemetry.
 
-Who wants traces has loaded OpenTelemetry before (`opentelemetry-instrument pinfold node ...`, or
-the engine's own setup), and has chosen where they go. If nobody has, there is no tracer.
+Tracing is enabled only if the process has already loaded OpenTelemetry and chosen an exporter,
+through `opentelemetry-instrument pinfold node ...` or the engine's own setup.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 def tracer() -> Tracer | None:
-    """None: this process has not loaded OpenTelemetry."""
+    """Return an OpenTelemetry tracer, or None if this process has not loaded OpenTelemetry."""
     if "opentelemetry.trace" not in sys.modules:
         return None
     from opentelemetry import trace
@@ -24,7 +24,7 @@ def tracer() -> Tracer | None:
     spans, carrier = trace.get_tracer("pinfold"), TraceContextTextMapPropagator()
 
     class Call:
-        """A span of ours under the caller's own."""
+        """The span of a pinfold call, as a child of the caller's current span."""
 
         def __init__(self, name: str) -> None:
             self._span = spans.start_span(f"pinfold {name}")
